@@ -111,7 +111,7 @@ pub trait MediaFile: Send + Sync + std::fmt::Debug {
     }
     /// Ask the kernel to drop the synced pages of the file from its cache.
     fn drop_cached(&self) {}
-    /// Keep the file readable through this handle even if its name is removed. Only the handles of [`OpenFiles`] need
+    /// Keep the file readable through this handle even if its name is removed. Only the handles of `OpenFiles` need
     /// this.
     fn keep_open(&self) -> io::Result<()> {
         Ok(())

@@ -433,7 +433,7 @@ impl Intruder {
                 )
             }
             Call::Backend(index) => {
-                let (name, command) = ZdbCommand::NAMES[index];
+                let (name, command) = ZdbCommand::ALL[index];
                 let EncodingRecord {
                     volume,
                     datafile,
@@ -516,7 +516,7 @@ impl Intruder {
         let target = self.aim(0).await;
         let mutations = (0..target.mutations().len()).map(Call::Mutation);
         let queries = (0..target.queries().len()).map(Call::Query);
-        let commands = (0..ZdbCommand::NAMES.len()).map(Call::Backend);
+        let commands = (0..ZdbCommand::ALL.len()).map(Call::Backend);
         let all = mutations
             .chain(queries)
             .chain(commands)

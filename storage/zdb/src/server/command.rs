@@ -92,15 +92,20 @@ const NAMES: [(&str, ZdbCommand); 44] = [
     ("MASTER", ZdbCommand::Master),
     ("STOP", ZdbCommand::Stop),
     ("PEEK", ZdbCommand::Peek),
-    ("LENGTHS", ZdbCommand::Lengths),
     ("LABEL", ZdbCommand::Label),
     ("CLASS", ZdbCommand::Class),
     ("*", ZdbCommand::Asterisk),
+    ("LENGTHS", ZdbCommand::Lengths),
 ];
 
 impl ZdbCommand {
+    /// The commands of version 0.7.0 with their names. The list cannot grow, because its length is part of its type.
+    pub const NAMES: [(&'static str, Self); 43] =
+        *NAMES.first_chunk().expect("commands are only added");
+
     /// All commands with their names, for tests that send each of them.
-    pub const NAMES: [(&'static str, Self); NAMES.len()] = NAMES;
+    #[doc(hidden)]
+    pub const ALL: &'static [(&'static str, Self)] = &NAMES;
 
     /// Look up a command by its full name, ignoring case. The original accepts any prefix; no known
     /// client needs that, and a typing error should not run another command. As in the original, an
