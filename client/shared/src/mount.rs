@@ -11,11 +11,13 @@ mod publishing;
 mod replica;
 mod space_waits;
 mod standing;
+mod suspension;
 mod write_buffer;
 mod writes;
 
-pub use files::FileHandle;
+pub use files::{FileHandle, SavedHandle};
 pub use programs::{Processes, on_behalf_of};
+pub use suspension::SuspendedMount;
 pub use writes::{WRITE_BYTES_MAX, WriteMode};
 
 use crate::error::SharedError;
@@ -105,6 +107,8 @@ struct MountState {
     locks: LockTable,
     /// Set while this mount leads.
     leader: Option<Arc<Leader>>,
+    /// Whether the next filesystem has the open files already, from the process that this one replaces.
+    are_files_adopted: bool,
 }
 
 impl std::fmt::Debug for SharedMount {

@@ -1,4 +1,5 @@
-//! The messages between a mount and the leader. A change of their encoding needs a new `LINK_VERSION`.
+//! The messages between a mount and the leader. A change of their encoding needs a new `LINK_VERSION`. A new
+//! request does not, if its sender copes with a leader that ends the link instead of answering.
 //!
 //! A *link* consists of one connection for each [`Lane`]. It ends as soon as one of them fails, and the mount
 //! then repeats its unanswered requests on a new link.
@@ -90,6 +91,8 @@ pub(crate) enum Request {
     Command(Bytes),
     /// The mount ends, and has given up its read lease.
     Leave,
+    /// The process of the mount is replaced. The mount has given up its read lease, and keeps its locks.
+    Pause,
 }
 
 impl Request {

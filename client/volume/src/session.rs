@@ -355,6 +355,10 @@ impl Session {
         self.change_limits(change);
     }
 
+    pub(crate) fn commanded_limits(&self) -> LimitsChange {
+        self.commanded_limits.lock().clone()
+    }
+
     /// Pushes the backlog until the deadline, stops all tasks and releases the lease. An error says what could not be
     /// pushed: it stays in the state directory, and the next mount pushes it.
     pub async fn end(

@@ -14,6 +14,9 @@ use tokio::sync::mpsc;
 
 /// The number of expired mounts whose results the journal keeps. Mounts that have died never leave by themselves.
 const EXPIRED_MAX: usize = 256;
+/// How long a mount whose process is being replaced may be silent. If its machine fails, others wait this long for its
+/// locks.
+const PAUSE_MAX: Duration = Duration::from_secs(120);
 
 /// What the leader knows about a mount that has not expired.
 #[derive(Default)]
@@ -29,11 +32,19 @@ pub(super) struct Member {
     pub(super) reads_until: Duration,
     /// For how long the mount has sent nothing while this leader had the lease.
     pub(super) silence: Duration,
+    /// Whether the process of the mount is being replaced. That lasts until its next link.
+    is_paused: bool,
     pub(super) orphans: OpenOrphans,
     /// How much the mount has changed lately; see [`super::workload`].
     pub(super) work: u64,
     /// Whether that work includes a large write.
     pub(super) has_uploaded: bool,
+}
+
+impl Member {
+    fn is_overdue(&self, ttl: Duration) -> bool {
+        self.silence > ttl && (!self.is_paused || self.silence > PAUSE_MAX)
+    }
 }
 
 impl Leader {
@@ -127,6 +138,7 @@ impl Leader {
         member.host_name = hello.host_name;
         member.holder = Some(hello.holder);
         member.silence = Duration::ZERO;
+        member.is_paused = false;
         let welcome = Welcome {
             link: link.number,
             sequence: self.applied(),
@@ -183,12 +195,23 @@ impl Leader {
     /// Answers a ping. The mount gets all earlier records before the answer.
     pub(super) fn grant_read_lease(&self, link: &MemberLink, orphans: OpenOrphans) {
         self.update_member(link, |member| {
-            let granted = self.read_lease().min(self.host.lease_left());
+            let granted = match member.is_paused {
+                true => Duration::ZERO,
+                false => self.read_lease().min(self.host.lease_left()),
+            };
             member.reads_until = member.reads_until.max(self.host.now() + granted);
             member.orphans = orphans;
             link.send(ToMount::Pong(granted));
         });
         self.reported.notify_one();
+    }
+
+    /// Ends the read lease of a mount whose process is being replaced.
+    pub(super) fn pause_member(&self, link: &MemberLink) {
+        self.update_member(link, |member| {
+            (member.is_paused, member.reads_until) = (true, Duration::ZERO);
+        });
+        self.advance();
     }
 
     /// Removes a mount that ends.
@@ -230,7 +253,7 @@ impl Leader {
                 }
                 if has_lease {
                     member.silence += LOOK_EVERY;
-                    silent.extend((member.silence > self.ttl).then_some(*mount));
+                    silent.extend(member.is_overdue(self.ttl).then_some(*mount));
                 }
             }
             for mount in silent {
@@ -244,7 +267,7 @@ impl Leader {
     async fn expire(&self, mount: MountId) -> Result<(), FsError> {
         let _executing = self.executing.lock().await;
         let record = match self.state.lock().members.get(&mount) {
-            Some(member) if member.silence > self.ttl => {
+            Some(member) if member.is_overdue(self.ttl) => {
                 tracing::warn!(
                     host = member.host_name,
                     "a shared mount is silent, and loses its locks"

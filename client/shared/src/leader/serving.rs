@@ -267,6 +267,10 @@ impl Leader {
                 Ok(()) => Answer::Done(0),
                 Err(_) => Answer::Again,
             },
+            Request::Pause => {
+                self.pause_member(link);
+                Answer::Done(0)
+            }
             Request::Stage(_) | Request::Read { .. } => Answer::failed(libc::EINVAL),
         };
         self.reply(link, number, answer);

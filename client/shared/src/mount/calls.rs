@@ -32,7 +32,7 @@ pub(super) struct CallSlots {
     /// One permit for each free slot.
     available: Semaphore,
     pub(super) for_writes: Semaphore,
-    last_number: AtomicU64,
+    pub(super) last_number: AtomicU64,
 }
 
 impl Default for CallSlots {

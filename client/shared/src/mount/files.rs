@@ -12,6 +12,7 @@ use futures::future::join_all;
 use parking_lot::Mutex;
 use qsfs_fs::filesystem::{FileSystem, FsError, Missing, Seek};
 use qsfs_fs::namespace::{Attributes, Ino, Time};
+use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -41,7 +42,66 @@ pub(super) struct OpenFile {
     is_unnamed: AtomicBool,
 }
 
+/// An [`OpenFile`] without buffered writes, on its way to another process.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(super) struct SavedFile {
+    ino: Ino,
+    handles: usize,
+    parent: Option<Ino>,
+    failures: u64,
+    errno: i32,
+    lock_losses: u64,
+    lock_owners: Vec<((LockFamily, u64), u64)>,
+    last_handle: u64,
+    is_unnamed: bool,
+}
+
 impl OpenFile {
+    fn new(ino: Ino) -> Self {
+        Self {
+            ino,
+            parent: Mutex::default(),
+            buffer: Mutex::default(),
+            finished: watch::Sender::default(),
+            lock_losses: Arc::default(),
+            lock_owners: Mutex::default(),
+            closing: watch::Sender::default(),
+            last_handle: AtomicU64::default(),
+            is_unnamed: AtomicBool::default(),
+        }
+    }
+
+    fn save(&self, handles: usize) -> SavedFile {
+        let parent = *self.parent.lock();
+        let lock_owners = self.lock_owners.lock().clone();
+        let buffer = self.buffer.lock();
+        SavedFile {
+            ino: self.ino,
+            handles,
+            parent,
+            failures: buffer.failures,
+            errno: buffer.errno,
+            lock_losses: self.lock_losses.load(Ordering::Acquire),
+            lock_owners: lock_owners.into_iter().collect(),
+            last_handle: self.last_handle.load(Ordering::Relaxed),
+            is_unnamed: self.is_unnamed(),
+        }
+    }
+
+    fn restore(saved: &SavedFile) -> Self {
+        let mut buffer = WriteBuffer::default();
+        (buffer.failures, buffer.errno) = (saved.failures, saved.errno);
+        Self {
+            parent: saved.parent.into(),
+            buffer: buffer.into(),
+            lock_losses: Arc::new(saved.lock_losses.into()),
+            lock_owners: Mutex::new(saved.lock_owners.iter().copied().collect()),
+            last_handle: saved.last_handle.into(),
+            is_unnamed: saved.is_unnamed.into(),
+            ..Self::new(saved.ino)
+        }
+    }
+
     pub(super) fn witness(&self) -> LockWitness {
         LockWitness {
             losses: Arc::clone(&self.lock_losses),
@@ -101,6 +161,47 @@ impl FileHandle {
     }
 }
 
+/// A [`FileHandle`] of a suspended mount.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct SavedHandle {
+    ino: Ino,
+    lock_losses_seen: u64,
+    failures_seen: u64,
+    has_written: bool,
+    number: u64,
+    opener: Option<u32>,
+}
+
+impl SavedHandle {
+    /// Describes a handle through which no call is in progress.
+    pub fn of(handle: &FileHandle) -> Self {
+        Self {
+            ino: handle.ino(),
+            lock_losses_seen: handle.witness.seen,
+            failures_seen: handle.failures_seen.load(Ordering::Acquire),
+            has_written: handle.has_written.load(Ordering::Acquire),
+            number: handle.number,
+            opener: handle.opener,
+        }
+    }
+
+    /// Returns the handle in the mount that continues the suspended one, or `None` in another mount.
+    pub fn restore(&self, mount: &SharedMount) -> Option<FileHandle> {
+        let file = mount.open_file(self.ino)?;
+        Some(FileHandle {
+            witness: LockWitness {
+                seen: self.lock_losses_seen,
+                ..file.witness()
+            },
+            file,
+            failures_seen: self.failures_seen.into(),
+            has_written: self.has_written.into(),
+            number: self.number,
+            opener: self.opener,
+        })
+    }
+}
+
 impl SharedMount {
     /// Opens a file with the flags of `open(2)`. The file stays until the handle is released, even without a name.
     pub async fn open(&self, ino: Ino, flags: i32) -> Result<FileHandle> {
@@ -109,20 +210,8 @@ impl SharedMount {
         // This waits for an operation in progress, so the table of files must not be locked yet.
         filesystem.open(ino)?;
         let mut files = self.files.lock();
-        let (file, handles) = files.entry(ino).or_insert_with(|| {
-            let file = OpenFile {
-                ino,
-                parent: Mutex::default(),
-                buffer: Mutex::default(),
-                finished: watch::Sender::default(),
-                lock_losses: Arc::default(),
-                lock_owners: Mutex::default(),
-                closing: watch::Sender::default(),
-                last_handle: AtomicU64::default(),
-                is_unnamed: AtomicBool::default(),
-            };
-            (Arc::new(file), 0)
-        });
+        let new = || (Arc::new(OpenFile::new(ino)), 0);
+        let (file, handles) = files.entry(ino).or_insert_with(new);
         *handles += 1;
         if let Some(parent) = self.recent_parents.lock().of(ino) {
             *file.parent.lock() = Some(parent);
@@ -164,13 +253,26 @@ impl SharedMount {
     /// Begins to use this filesystem, in which the open files are opened again.
     pub(super) fn attach(&self, filesystem: &Arc<FileSystem>) {
         let files = self.files.lock();
-        for (ino, (_, handles)) in files.iter() {
+        let are_adopted = std::mem::take(&mut self.state.lock().are_files_adopted);
+        for (ino, (_, handles)) in files.iter().filter(|_| !are_adopted) {
             for _ in 0..*handles {
                 // If the file was removed in the meantime, calls with its handles fail.
                 let _ = filesystem.open(*ino);
             }
         }
         self.update(|state| state.contact.filesystem = Some(Arc::clone(filesystem)));
+    }
+
+    pub(super) fn save_files(&self) -> Vec<SavedFile> {
+        let files = self.files.lock();
+        let saved = files.values().map(|(file, handles)| file.save(*handles));
+        saved.collect()
+    }
+
+    pub(super) fn restore_files(&self, saved: &[SavedFile]) {
+        let restore =
+            |file: &SavedFile| (file.ino, (Arc::new(OpenFile::restore(file)), file.handles));
+        *self.files.lock() = saved.iter().map(restore).collect();
     }
 
     pub(super) fn open_file(&self, ino: Ino) -> Option<Arc<OpenFile>> {

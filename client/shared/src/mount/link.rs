@@ -15,7 +15,7 @@ use qsfs_fs::namespace::Operation;
 use qsfs_zstor::id::Epoch;
 use std::collections::HashMap;
 use std::convert::Infallible;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::sync::{Semaphore, mpsc, oneshot};
@@ -62,6 +62,8 @@ pub(super) struct Link {
     pub(super) uploading: tokio::sync::Mutex<()>,
     waiting: Mutex<HashMap<u64, oneshot::Sender<Reply>>>,
     last_request: AtomicU64,
+    /// Whether the mount has given up the read leases of this link. It changes under the lock of the mount's state.
+    pub(super) is_paused: AtomicBool,
     pub(super) closed: CancellationToken,
 }
 
@@ -222,6 +224,7 @@ impl SharedMount {
             uploading: tokio::sync::Mutex::default(),
             waiting: Mutex::default(),
             last_request: AtomicU64::default(),
+            is_paused: AtomicBool::default(),
             closed: CancellationToken::new(),
         });
         let _close = link.closed.drop_guard_ref();
@@ -360,7 +363,10 @@ impl SharedMount {
             self.update(|state| {
                 let contact = &mut state.contact;
                 contact.round_trip = (contact.round_trip * 3 + (now - sent)) / 4;
-                contact.reads_until = contact.reads_until.max(sent + lease - lease / DRIFT_PART);
+                if !link.is_paused.load(Ordering::Relaxed) {
+                    contact.reads_until =
+                        contact.reads_until.max(sent + lease - lease / DRIFT_PART);
+                }
                 contact.trying_since = match contact.reads_until > now {
                     true => None,
                     false => contact.trying_since.or(Some(now)),

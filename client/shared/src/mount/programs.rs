@@ -8,6 +8,7 @@ use super::{Result, SharedMount};
 use crate::error::SharedError;
 use crate::locks::{FileLock, LockFamily, LockTable};
 use qsfs_fs::namespace::{Ino, MountId};
+use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
 tokio::task_local! {
@@ -41,12 +42,37 @@ pub(super) struct LostLocks {
     table: LockTable,
     /// For each process, ranges that cover what it held at the time of the loss.
     holders: BTreeMap<u32, Vec<FileLock>>,
+    /// The locks that were lost before the processes were known, as during the start of a replacing process.
+    unassigned: Vec<FileLock>,
+}
+
+/// [`LostLocks`] on their way to another process.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(super) struct SavedLostLocks {
+    locks: Vec<FileLock>,
+    holders: BTreeMap<u32, Vec<FileLock>>,
+}
+
+impl SavedLostLocks {
+    pub(super) fn restore(&self) -> LostLocks {
+        let mut lost = LostLocks::default();
+        lost.table.replace(OWN, self.locks.clone());
+        lost.holders.clone_from(&self.holders);
+        lost
+    }
 }
 
 /// All lost locks belong to one mount, whose id does not matter.
 const OWN: MountId = MountId(0);
 
 impl LostLocks {
+    pub(super) fn save(&self) -> SavedLostLocks {
+        SavedLostLocks {
+            locks: self.table.all().collect(),
+            holders: self.holders.clone(),
+        }
+    }
+
     fn add(&mut self, locks: &[FileLock], processes: &dyn Processes) {
         let mut users = BTreeMap::<Ino, Vec<u32>>::new();
         for process in processes.all() {
@@ -100,6 +126,11 @@ impl SharedMount {
     /// Otherwise it fences only the locked files.
     #[doc(hidden)]
     pub fn know_processes(&self, processes: Box<dyn Processes>) {
+        let mut lost = self.lost_locks.write();
+        let locks = std::mem::take(&mut lost.unassigned);
+        if !locks.is_empty() {
+            lost.add(&locks, processes.as_ref());
+        }
         let _ = self.processes.set(processes);
     }
 
@@ -128,8 +159,9 @@ impl SharedMount {
             return;
         }
         let processes = self.processes.get().map(Box::as_ref);
-        if let Some(processes) = processes {
-            crate::blocking(|| lost.add(&locks, processes));
+        match processes {
+            Some(processes) => crate::blocking(|| lost.add(&locks, processes)),
+            None => lost.unassigned.clone_from(&locks),
         }
         drop(lost);
         let locked: BTreeSet<_> = locks.iter().map(|lock| lock.ino).collect();

@@ -10,6 +10,7 @@ use crate::change::Change;
 use crate::error::SharedError;
 use qsfs_fs::filesystem::FileSystem;
 use qsfs_fs::namespace::{Attributes, Ino, RenameMode};
+use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -19,10 +20,10 @@ const FAILED_FILES_MAX: usize = 1 << 16;
 const RECENT_FILES: usize = 1024;
 
 /// The files that lack writes of which no program has been told.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(super) struct FailedFiles(BTreeMap<Ino, Failure>);
 
-#[derive(Debug)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
 struct Failure {
     errno: i32,
     parent: Option<Ino>,

@@ -56,7 +56,7 @@ pub(super) struct WriteBuffer {
     end: u64,
     /// The number of batches that have failed, and the errno of the last one.
     pub(super) failures: u64,
-    errno: i32,
+    pub(super) errno: i32,
 }
 
 /// How buffered writes change the attributes of their file.

@@ -91,7 +91,7 @@ impl SessionPlan<'_> {
         let view = inputs.view.clone();
         let (mut session, events) = self.assemble(inputs, lease.as_ref())?;
         if let Start::After(suspended) = self.start {
-            session.adopt(suspended)?;
+            session.adopt(suspended, lease.is_some())?;
         }
         if self.sharing.is_some() {
             session.fetcher.set_shared();
@@ -106,7 +106,8 @@ impl SessionPlan<'_> {
         }
         self.report_set_aside(&mut session);
         session.start_tasks(events, self.parts.snapshot.is_some());
-        if let Start::After(suspended) = self.start {
+        // A shared mount catches up before it gets a read lease.
+        if let (Start::After(suspended), None) = (self.start, self.sharing) {
             session.catch_up_with(suspended).await?;
         }
         Ok(session)
@@ -134,13 +135,12 @@ impl SessionPlan<'_> {
         let at_start = || lease::acquire_at_start(cluster.as_ref(), volume.id, id, key);
         Ok(match self.start {
             Start::Offline(_) => None,
-            Start::After(suspended) => {
-                suspended.check_lease(volume, id, &self.parts.dir)?;
-                match suspended.is_writer {
-                    true => Some(at_once(false).await?),
-                    false => None,
-                }
-            }
+            Start::After(suspended) => match suspended.check_lease(volume, id, &self.parts.dir) {
+                Ok(()) if suspended.is_writer => Some(at_once(false).await?),
+                Err(error) if self.sharing.is_none() => return Err(error),
+                // All that the programs of a shared mount have seen is settled, so it can follow any later leader.
+                _ => None,
+            },
             Start::Online if self.parts.read_only => None,
             Start::Online if self.parts.takeover => Some(at_once(true).await?),
             Start::Online if self.tail.standby => lease::if_free(at_start().await)?,
@@ -221,7 +221,7 @@ impl SessionPlan<'_> {
             filesystem: Arc::clone(&filesystem),
             cache,
             committed,
-            role: self.role_owner(gap.is_some()),
+            role: self.role_owner(gap.is_some(), lease.is_some()),
             tail: Arc::clone(&store.tail),
             deferred: Arc::clone(&replica.deferred),
             disk: disk_watch::DiskHealth::default(),
@@ -280,15 +280,12 @@ impl SessionPlan<'_> {
         Arc::new(cache)
     }
 
-    fn role_owner(&self, has_gap: bool) -> RoleOwner {
+    fn role_owner(&self, has_gap: bool, has_lease: bool) -> RoleOwner {
         let settings = RoleSettings {
             standby: self.tail.standby,
             has_gap,
         };
-        RoleOwner::new(
-            settings,
-            matches!(self.start, Start::After(suspended) if suspended.is_writer),
-        )
+        RoleOwner::new(settings, has_lease && matches!(self.start, Start::After(_)))
     }
 
     fn read_only_filesystem(

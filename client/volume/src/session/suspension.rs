@@ -2,7 +2,8 @@
 //!
 //! The next session recovers the state directory as after a crash, so nothing has to be pushed first. It has the same
 //! holder id, so metad gives it the lease at once, and the lease is never free. It fails unless it shows what the
-//! suspended session has shown; a follower may also show a later state.
+//! suspended session has shown; a follower may also show a later state. A shared mount that runs on the session is
+//! suspended with it.
 
 use super::Session;
 use super::role::Role;
@@ -13,6 +14,8 @@ use crate::store::layout::StateDir;
 use qsfs_fs::filesystem::InodesInUse;
 use qsfs_fs::store_api::StoreError;
 use qsfs_proto::api::{MetadError, Mutation, Volume};
+use qsfs_shared::SharedError;
+use qsfs_shared::internal::SuspendedMount;
 use qsfs_zstor::id::ClientId;
 use serde::{Deserialize, Serialize};
 use std::sync::atomic::Ordering;
@@ -22,6 +25,8 @@ use tokio::task::block_in_place;
 /// How long a follower may make no progress towards the state of the suspended session.
 const CATCH_UP_STALL_MAX: Duration = Duration::from_secs(60);
 const CATCH_UP_LOOK_EVERY: Duration = Duration::from_millis(20);
+/// How long a shared mount may take to settle its writes. The first attempt does not hold up any program.
+const SETTLE_MAX: Duration = Duration::from_secs(60);
 
 /// What the next session must know. Other versions of the program read the serialized form.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -36,6 +41,8 @@ pub struct SuspendedSession {
     /// The limits that commands have set. Version 0.7.0 does not send them.
     #[serde(default)]
     pub(crate) limits: LimitsChange,
+    #[serde(default)]
+    pub(crate) shared: Option<SuspendedMount>,
 }
 
 /// Why no other session could continue now.
@@ -67,6 +74,19 @@ pub enum SuspendError {
     /// The next session would not find all changes.
     #[error("it cannot save its changes: {0}")]
     Store(StoreError),
+    /// A shared mount could not settle its writes.
+    #[error(
+        "its writes do not reach a leading mount in time; try again when `qsfs status` shows no problem and few writes"
+    )]
+    Unsettled,
+}
+
+/// Waits for a step in the suspension of a shared mount.
+async fn settled<T>(step: impl Future<Output = Result<T, SharedError>>) -> Result<T, SuspendError> {
+    match tokio::time::timeout(SETTLE_MAX, step).await {
+        Ok(Ok(done)) => Ok(done),
+        _ => Err(SuspendError::Unsettled),
+    }
 }
 
 fn cannot_continue(dir: &StateDir, why: &str) -> MountError {
@@ -104,6 +124,9 @@ impl Session {
     /// Does the part of [`Self::suspend`] for which programs need not wait.
     pub async fn prepare_suspension(&self) -> Result<(), SuspendError> {
         self.check_suspension()?;
+        if let Some(mount) = self.shared_mount() {
+            settled(mount.prepare_suspension()).await?;
+        }
         if self.mount.role.get() == Role::Writer {
             return block_in_place(|| self.local().sync()).map_err(SuspendError::Store);
         }
@@ -151,14 +174,21 @@ impl Session {
     /// Refuses further changes, saves the earlier ones on the local disk, and renews the lease. The front end must be
     /// idle. The process must then end without closing the volume, or call [`Self::cancel_suspension`].
     pub async fn suspend(&self) -> Result<SuspendedSession, SuspendError> {
+        let suspended = self.try_suspend().await;
+        suspended.inspect_err(|_| self.cancel_suspension())
+    }
+
+    async fn try_suspend(&self) -> Result<SuspendedSession, SuspendError> {
+        let shared = match self.shared_mount() {
+            Some(mount) => Some(settled(mount.suspend()).await?),
+            None => None,
+        };
         self.check_suspension()?;
         let is_writer = self.mount.role.get() == Role::Writer;
         let in_use = self.filesystem.inodes_in_use();
         if is_writer {
             block_in_place(|| self.filesystem.stop_writing());
-            self.save_and_renew()
-                .await
-                .inspect_err(|_| self.cancel_suspension())?;
+            self.save_and_renew().await?;
         }
         Ok(SuspendedSession {
             is_writer,
@@ -166,7 +196,8 @@ impl Session {
             last_break: self.rollbacks.last_break().0,
             sequence: self.filesystem.namespace().applied_sequence(),
             in_use,
-            limits: self.commanded_limits.lock().clone(),
+            limits: self.commanded_limits(),
+            shared,
         })
     }
 
@@ -190,11 +221,18 @@ impl Session {
         if self.mount.role.get() == Role::Writer {
             self.filesystem.resume_writing();
         }
+        if let Some(mount) = self.shared_mount() {
+            mount.cancel_suspension();
+        }
     }
 
     /// Takes the open files of the suspended session, unless recovery has led to another state.
-    pub(super) fn adopt(&self, suspended: &SuspendedSession) -> Result<(), MountError> {
-        let continues = match suspended.is_writer {
+    pub(super) fn adopt(
+        &self,
+        suspended: &SuspendedSession,
+        is_writer: bool,
+    ) -> Result<(), MountError> {
+        let continues = match is_writer {
             // A failed attempt to continue may have added operations of its own, such as those of compaction.
             true => self.recovery.sequence >= suspended.sequence,
             false => self.rollbacks.last_break().0 == suspended.last_break,

@@ -67,6 +67,7 @@ pub(super) async fn begin_session(
         let parts = setup.look_up(Arc::new(setup.metad.clone())).await?;
         let plan = SessionPlan {
             start: Start::After(&inherited.session),
+            sharing: options.shared,
             ..SessionPlan::new(parts, options.tail)
         };
         let session = Box::pin(plan.begin()).await?;

@@ -11,6 +11,7 @@ mod relays;
 use super::frontend::NoFrontend;
 use super::{CloseOptions, Frontend, Services, Volume, VolumeOptions};
 use crate::backlog::WaitLimit;
+use crate::control::LimitsChange;
 use crate::error::MountError;
 use crate::lease;
 use crate::session::{FOLLOWER_CACHE_MAX, Session};
@@ -19,6 +20,7 @@ use host::VolumeHost;
 use qsfs_fs::namespace::MountId;
 use qsfs_proto::api::MetadError;
 use qsfs_shared::{MountIdentity, SharedMount, SharedOptions};
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::task::JoinHandle;
@@ -38,6 +40,8 @@ pub struct SharedVolume {
     mount: Arc<SharedMount>,
     /// `None` while the volume is opened again.
     current: Option<RunningVolume>,
+    /// The limits that commands had set in the former session.
+    commanded_limits: LimitsChange,
 }
 
 /// A volume with the task in which the shared mount runs on it.
@@ -80,13 +84,22 @@ impl SharedVolume {
             holder: volume.session.holder_id(),
             host_name: lease::host_name(),
         };
-        let mount = SharedMount::new(host.clone(), identity, sharing);
+        // A volume that is opened again continues no other process.
+        let inherited = options.inherited.take();
+        let suspended = inherited.as_ref().map(|inherited| &inherited.session);
+        let mount = match suspended.and_then(|session| session.shared.as_ref()) {
+            Some(suspended) => suspended.resume(host.clone(), identity, sharing),
+            None => SharedMount::new(host.clone(), identity, sharing),
+        };
         let checked = volume.session.check_sharing();
         let mut shared = Self {
             options,
             host,
             mount,
             current: None,
+            commanded_limits: suspended
+                .map(|session| session.limits.clone())
+                .unwrap_or_default(),
         };
         let started = async {
             shared.run_on(volume, services, checked)?;
@@ -110,6 +123,10 @@ impl SharedVolume {
                 shared.host.frontend.set(frontend.clone());
                 Ok((shared, frontend))
             }
+            Err(error) if inherited.is_some() => {
+                shared.abandon().await;
+                Err(error)
+            }
             Err(error) => {
                 // The first error is more useful than an error of closing.
                 let limit = WaitLimit::Until(Instant::now() + super::FAILED_START_PUSH);
@@ -117,6 +134,22 @@ impl SharedVolume {
                 Err(error)
             }
         }
+    }
+
+    /// Stops without leaving. The locks and the lease stay, because the former process continues.
+    async fn abandon(mut self) {
+        let Some(RunningVolume {
+            mut volume, task, ..
+        }) = self.current.take()
+        else {
+            return;
+        };
+        volume.keep_role().await;
+        if let Some((task, stop)) = task {
+            drop(stop);
+            let _ = task.await;
+        }
+        volume.session.stop().await;
     }
 
     /// Joins the other shared mounts and leaves at once, in order to finish what a killed mount has left in the state
@@ -144,6 +177,7 @@ impl SharedVolume {
         });
         checked?;
         session.change_limits(&self.options.limits);
+        session.command_limits(&self.commanded_limits);
         session.cache().set_max_age(self.options.cache_max_age);
         let _ = session.shared.set(Arc::downgrade(&self.mount));
         let identity = services.identity.clone();
@@ -189,12 +223,29 @@ impl SharedVolume {
 
     /// Returns the session. It is `None` while the volume is opened again.
     pub fn session(&self) -> Option<&Session> {
-        Some(self.current.as_ref()?.volume.session())
+        self.volume().map(Volume::session)
+    }
+
+    /// Returns the volume on which the mount runs. It is `None` while that is opened again.
+    #[doc(hidden)]
+    pub fn volume(&self) -> Option<&Volume> {
+        Some(&self.current.as_ref()?.volume)
     }
 
     /// Opens the volume again whenever this mount has lost the lease as the leader. Completes only if a task has
     /// panicked. It may be cancelled, but only in order to close the volume.
     pub async fn serve(&mut self) -> MountError {
+        let Err(error) = self.serve_until(std::future::pending::<Infallible>()).await;
+        error
+    }
+
+    /// As [`Self::serve`], until `event` completes. The event is not polled while the volume is opened again.
+    #[doc(hidden)]
+    pub async fn serve_until<T>(
+        &mut self,
+        event: impl Future<Output = T>,
+    ) -> Result<T, MountError> {
+        let mut event = std::pin::pin!(event);
         while let Some(RunningVolume {
             volume,
             task: running @ Some(_),
@@ -204,12 +255,11 @@ impl SharedVolume {
             let (task, _) = running.as_mut().expect("the pattern has matched");
             let ended = tokio::select! {
                 ended = task => ended,
-                error = volume.failed() => return error,
+                error = volume.failed() => return Err(error),
+                happened = &mut event => return Ok(happened),
             };
             *running = None;
-            if let Err(error) = ended {
-                return MountError::Task(error.to_string());
-            }
+            ended.map_err(|error| MountError::Task(error.to_string()))?;
             match self.obstacle_to_reopening().await {
                 Some(why) => {
                     if let Some(session) = self.session() {
@@ -220,7 +270,7 @@ impl SharedVolume {
                 None => self.reopen().await,
             }
         }
-        std::future::pending().await
+        Ok(event.await)
     }
 
     async fn obstacle_to_reopening(&self) -> Option<&'static str> {
@@ -270,6 +320,7 @@ impl SharedVolume {
         let Some(RunningVolume { volume, .. }) = self.current.take() else {
             return;
         };
+        self.commanded_limits = volume.session.commanded_limits();
         let namespace = Arc::downgrade(volume.filesystem().namespace());
         // The error only says that the volume was taken over.
         let _ = volume
