@@ -52,7 +52,7 @@ use connection::KernelOffer;
 use fuser::{Config, Filesystem, INodeNo, MountOption, Notifier, SessionACL};
 use futures::future::{BoxFuture, FutureExt};
 use holes::MappableFiles;
-use invalidator::{Invalidator, RemoteReads};
+use invalidator::{Invalidator, RemoteReads, outdate_mappings};
 use opened::OpenedInodes;
 use qsfs_fs::filesystem::FileSystem;
 use qsfs_shared::SharedMount;
@@ -143,6 +143,8 @@ pub struct MountHandle {
     parts: AdapterParts,
     /// The filesystem at the time of mounting. A shared mount may replace it.
     filesystem: Weak<FileSystem>,
+    /// Set for a shared mount.
+    shared: Weak<Shared>,
     ended: watch::Receiver<bool>,
 }
 
@@ -200,7 +202,21 @@ pub fn mount_shared(
     mount: Arc<SharedMount>,
     runtime: Handle,
 ) -> Result<MountHandle, FuseError> {
-    let starting = StartingMount::new(options, (more, false), &runtime, None)?;
+    mount_or_resume_shared(options, more, mount, runtime, None)
+}
+
+/// Like [`mount_shared`], but continues the mount of another process if there is one.
+pub(crate) fn mount_or_resume_shared(
+    options: &FuseOptions,
+    more: MoreMountFlags,
+    mount: Arc<SharedMount>,
+    runtime: Handle,
+    inherited: Option<Arc<InheritedMount>>,
+) -> Result<MountHandle, FuseError> {
+    let mut starting = StartingMount::new(options, (more, false), &runtime, inherited.clone())?;
+    // A request can be answered only through the descriptor from which it was read, and the next process answers
+    // the requests that wait for locks.
+    starting.config.clone_fd = false;
     let filesystem = mount
         .filesystem()
         .as_ref()
@@ -211,13 +227,22 @@ pub fn mount_shared(
         options.flags,
         starting.parts.clone(),
     ));
-    let adapter = kind.adapter();
-    let invalidating = kind.invalidate_mappings();
-    let ended = starting.parts.ended.subscribe();
-    let handle = starting.finish(adapter, filesystem, |_| {
-        spawn_until_ended(&runtime, invalidating.boxed(), ended)
+    let (mount_point, ended) = (
+        starting.mount_point.clone(),
+        starting.parts.ended.subscribe(),
+    );
+    let mut handle = starting.finish(kind.adapter(), filesystem, |_| {
+        mount.know_processes(Box::new(LocalProcesses::of(&mount_point)));
+        if let Some(inherited) = &inherited {
+            kind.resume(inherited);
+        }
+        spawn_until_ended(
+            &runtime,
+            Arc::clone(&kind).invalidate_mappings().boxed(),
+            ended,
+        )
     })?;
-    mount.know_processes(Box::new(LocalProcesses::of(&handle.mount_point)));
+    handle.shared = Arc::downgrade(&kind);
     Ok(handle)
 }
 
@@ -298,7 +323,7 @@ impl StartingMount {
         move |source| FuseError::Io { step, path, source }
     }
 
-    /// Mounts, and calls `mounted` before the first request is handled.
+    /// Mounts, and calls `mounted` when no former process can take the mount back, before the first request is read.
     fn finish(
         self,
         adapter: impl Filesystem,
@@ -316,7 +341,6 @@ impl StartingMount {
         };
         let notifier = session.notifier();
         let _ = self.parts.notifier.set(notifier.clone());
-        mounted(&notifier);
         let device = session.as_fd().try_clone_to_owned();
         self.parts
             .workers
@@ -326,6 +350,7 @@ impl StartingMount {
                 .begin_serving()
                 .map_err(self.io("dismiss the former process of"))?;
         }
+        mounted(&notifier);
         let session = session.spawn().map_err(self.io("start the workers for"))?;
         // Leak fuser's session: when dropped, it would unmount by path and wait until the last file is closed. The leak
         // costs one descriptor until the process ends. `MountedVolume` does the unmounting instead, and never unmounts
@@ -338,6 +363,7 @@ impl StartingMount {
             volume,
             notifier,
             filesystem,
+            shared: Weak::new(),
             ended: self.parts.ended.subscribe(),
             parts: self.parts,
         })
@@ -368,10 +394,7 @@ fn follow_writer(
     let Some(following) = filesystem.watch_replay(FOLLOWER_TTL) else {
         return;
     };
-    // Files are open already if this process has replaced another.
-    if let Err(error) = filesystem.outdate_open_files() {
-        tracing::warn!(%error, "mappings may not show what was written while the process was replaced");
-    }
+    outdate_mappings(filesystem);
     let invalidator = Invalidator {
         filesystem: Arc::clone(filesystem),
         following: Arc::clone(&following),

@@ -5,6 +5,8 @@
 
 mod compat;
 pub mod fuse;
+#[doc(hidden)]
+pub mod internal;
 pub mod replace;
 pub mod run;
 

@@ -17,7 +17,7 @@
 mod channel;
 mod messages;
 mod predecessor;
-mod successor;
+pub(crate) mod successor;
 mod systemd;
 
 pub(crate) use predecessor::ReplaceListener;
@@ -45,7 +45,8 @@ pub enum ReplaceError {
     /// Nobody listens in the state directory.
     #[error(
         "no process offers it in {}. The mount has another state directory, its process has ended or is older than \
-         0.7.0, or it is a shared mount or shows an earlier state; give its --state-dir, or unmount it and mount again",
+         0.7.0 (0.8.0 for a shared mount), or it shows an earlier state; give its --state-dir, or unmount it and mount \
+         again",
         .0.display()
     )]
     NotOffered(PathBuf),

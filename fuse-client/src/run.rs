@@ -143,8 +143,8 @@ pub struct RunOptions {
     pub retained_state: Option<u64>,
     /// Mount for writing together with other machines; see [`SharedVolume`].
     pub shared: Option<SharedOptions>,
-    /// Let another process replace this one, unless the mount is shared or shows an earlier state. The program is then
-    /// executed again; see [`crate::replace::wait_for_successor`].
+    /// Let another process replace this one, unless the mount shows an earlier state. The program is then executed
+    /// again; see [`crate::replace::wait_for_successor`].
     pub replaceable: bool,
     /// Continue this mount instead of mounting.
     pub inherited: Option<Arc<InheritedMount>>,
@@ -212,17 +212,18 @@ pub async fn run_with(
         volume_options.snapshot = None;
         options.snapshot.get_or_insert_with(|| number.to_string());
     }
-    let fuse_options = fuse_options(&options, mountpoint);
+    let fuse_options = fuse_options(&options, mountpoint.clone());
     let flags = more.flags;
     let is_recovered = AtomicBool::new(false);
     let mut listener = None;
+    let mut note_recovered = || {
+        is_recovered.store(true, Ordering::Relaxed);
+        listener = ReplaceListener::bind(&mountpoint, &options, &more);
+    };
     let opening = async {
         let Some(sharing) = more.shared else {
             let opened = Volume::open_with(volume_options, async |filesystem| {
-                is_recovered.store(true, Ordering::Relaxed);
-                if more.replaceable && options.snapshot.is_none() {
-                    listener = ReplaceListener::bind(&fuse_options.mount_point, &options, flags);
-                }
+                note_recovered();
                 mount(move |runtime| {
                     fuse::mount_or_resume(&fuse_options, flags, filesystem, runtime, inherited)
                 })
@@ -233,8 +234,11 @@ pub async fn run_with(
                 .map(|(volume, handle)| (OpenVolume::Alone(volume), handle));
         };
         let opened = SharedVolume::open_with(volume_options, sharing, async |shared| {
-            is_recovered.store(true, Ordering::Relaxed);
-            mount(move |runtime| fuse::mount_shared(&fuse_options, flags, shared, runtime)).await
+            note_recovered();
+            mount(move |runtime| {
+                fuse::mount_or_resume_shared(&fuse_options, flags, shared, runtime, inherited)
+            })
+            .await
         });
         Box::pin(opened)
             .await
@@ -253,7 +257,7 @@ pub async fn run_with(
         () = abandoned => return Ok(()),
     };
     qsfs_proto::process::notify_ready();
-    if let Some(session) = volume.session() {
+    if let Some(session) = volume.current().map(Volume::session) {
         let _ = ready.send(Mounted {
             mountpoint: handle.mount_point().to_owned(),
             control_socket: session.local().dir().control_socket(),
@@ -275,15 +279,16 @@ async fn serve(
 ) -> Result<(), MountError> {
     loop {
         let asked = async {
-            let listener = listener.as_ref()?;
-            Some((listener, listener.accept().await))
+            match &listener {
+                Some(listener) => (listener, listener.accept().await),
+                None => std::future::pending().await,
+            }
         };
         let (listener, stream) = tokio::select! {
             _ = shutdown.run_until_cancelled(handle.ended()) => return Ok(()),
-            error = volume.failed() => return Err(error),
-            Some(asked) = asked => asked,
+            asked = volume.serve_until(asked) => asked?,
         };
-        if let OpenVolume::Alone(volume) = volume {
+        if let Some(volume) = volume.current() {
             listener.answer(stream, volume, handle, shutdown).await;
         }
     }
@@ -296,17 +301,20 @@ enum OpenVolume {
 }
 
 impl OpenVolume {
-    fn session(&self) -> Option<&Session> {
+    fn current(&self) -> Option<&Volume> {
         match self {
-            Self::Alone(volume) => Some(volume.session()),
-            Self::Shared(volume) => volume.session(),
+            Self::Alone(volume) => Some(volume),
+            Self::Shared(volume) => volume.volume(),
         }
     }
 
-    async fn failed(&mut self) -> MountError {
+    async fn serve_until<T>(&mut self, event: impl Future<Output = T>) -> Result<T, MountError> {
         match self {
-            Self::Alone(volume) => volume.failed().await,
-            Self::Shared(volume) => Box::pin(volume.serve()).await,
+            Self::Alone(volume) => tokio::select! {
+                error = volume.failed() => Err(error),
+                happened = event => Ok(happened),
+            },
+            Self::Shared(volume) => Box::pin(volume.serve_until(event)).await,
         }
     }
 }

@@ -64,8 +64,8 @@ impl MountSuccession {
         }
         let is_offered = volume.dir.state().replace_socket().exists();
         ensure!(
-            is_offered && report.shared.is_none() && report.fenced_by.is_none(),
-            "the mount of {name} cannot be replaced, because it is shared, fenced or older than 0.7.0; drain this node"
+            is_offered && report.fenced_by.is_none(),
+            "the mount of {name} cannot be replaced, because it is fenced or its version is too old; drain this node"
         );
         Ok(true)
     }

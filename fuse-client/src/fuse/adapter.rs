@@ -10,7 +10,7 @@ mod setgid;
 mod shared;
 mod unshared;
 
-pub(super) use shared::{LocalProcesses, Shared};
+pub(super) use shared::{LocalProcesses, SavedShared, Shared};
 pub(super) use unshared::{KnownInodes, SavedKnownInodes, Unshared};
 
 use super::AdapterParts;

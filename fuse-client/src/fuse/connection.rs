@@ -1,9 +1,9 @@
 //! Pauses the connection to the kernel in one process, and continues it in another.
 //!
-//! The connection lives as long as any process has the FUSE device open. The kernel keeps pages, mappings, locks and
-//! the positions in files and directories itself.
+//! The connection lives as long as any process has the FUSE device open. The kernel keeps pages, mappings, the
+//! positions in files and directories, and the locks of an unshared mount itself.
 
-use super::adapter::SavedKnownInodes;
+use super::adapter::{SavedKnownInodes, SavedShared};
 use super::{AdapterParts, MountHandle};
 use fuser::{Config, Filesystem, KernelConfig, Session};
 use nix::fcntl::{FcntlArg, fcntl};
@@ -68,16 +68,18 @@ pub(crate) struct SavedConnection {
     /// The namespace in which the kernel numbers the callers. Not every version sends it.
     #[serde(default)]
     pub(super) pid_namespace: Option<u64>,
+    #[serde(default)]
+    pub(super) shared: Option<SavedShared>,
 }
 
 /// A mount that reads no requests until this value is dropped.
-pub(crate) struct PausedMount<'a>(&'a AdapterParts);
+pub(crate) struct PausedMount<'a>(&'a MountHandle);
 
 impl MountHandle {
-    /// Stops reading requests, and waits until all requests that were read are answered. That may never happen, so the
-    /// caller needs a time limit.
+    /// Stops reading requests, and waits until all requests that were read are answered or wait for a lock. That may
+    /// never happen, so the caller needs a time limit.
     pub(crate) async fn pause(&self) -> PausedMount<'_> {
-        let paused = PausedMount(&self.parts);
+        let paused = PausedMount(self);
         let gate = &self.parts.workers.gate;
         gate.set_closed(true);
         // Only a request brings an idle worker to the gate, and the kernel never answers `statfs` from its cache. The
@@ -100,13 +102,14 @@ impl MountHandle {
 impl PausedMount<'_> {
     /// Returns the FUSE device and the state of the adapter.
     pub(crate) fn save(&self) -> io::Result<(OwnedFd, SavedConnection)> {
-        let parts = self.0;
+        let parts = &self.0.parts;
         let saved = SavedConnection {
             offer: *parts.offer.get().ok_or(io::ErrorKind::NotConnected)?,
             opened: parts.opened.all(),
             mappable: parts.mappable.save(),
             known: parts.known.save(),
             pid_namespace: parts.caller_ids.namespace,
+            shared: self.0.shared.upgrade().map(|shared| shared.save()),
         };
         Ok((parts.workers.duplicate_device()?, saved))
     }
@@ -114,7 +117,7 @@ impl PausedMount<'_> {
 
 impl Drop for PausedMount<'_> {
     fn drop(&mut self) {
-        self.0.workers.gate.set_closed(false);
+        self.0.parts.workers.gate.set_closed(false);
     }
 }
 

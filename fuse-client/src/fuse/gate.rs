@@ -24,7 +24,7 @@ pub(super) struct RequestGate {
     closed: AtomicBool,
     counts: Mutex<GateCounts>,
     changed: Condvar,
-    closing: Notify,
+    moved: Notify,
 }
 
 /// Work outside of the workers. The mount is not idle until this value is dropped.
@@ -43,11 +43,11 @@ impl RequestGate {
         let _counts = self.counts.lock();
         self.closed.store(closed, Ordering::Release);
         self.changed.notify_all();
-        self.closing.notify_waiters();
+        self.moved.notify_waiters();
     }
 
     pub(super) async fn until_closed(&self) {
-        let closing = self.closing.notified();
+        let closing = self.moved.notified();
         if !self.is_closed() {
             closing.await;
         }
@@ -75,6 +75,17 @@ impl RequestGate {
     /// Counts a request that is answered later.
     pub(super) fn answer_later(self: &Arc<Self>) -> UnfinishedWork {
         self.count(&mut self.counts.lock(), false)
+    }
+
+    /// Waits until the gate is open, and then counts a request that has not counted while it was closed.
+    pub(super) async fn answer_when_open(self: &Arc<Self>) -> UnfinishedWork {
+        loop {
+            let opening = self.moved.notified();
+            if let (mut counts, false) = (self.counts.lock(), self.is_closed()) {
+                return self.count(&mut counts, false);
+            }
+            opening.await;
+        }
     }
 
     /// Counts a request that makes the kernel drop pages on another thread.

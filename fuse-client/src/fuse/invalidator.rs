@@ -74,6 +74,13 @@ pub(super) struct Invalidator {
     pub(super) gate: Arc<RequestGate>,
 }
 
+/// Marks the pages of all open files as outdated. Files are open at the start if this process has replaced another.
+pub(super) fn outdate_mappings(filesystem: &FileSystem) {
+    if let Err(error) = filesystem.outdate_open_files() {
+        tracing::warn!(%error, "mappings may not show what was written while the process was replaced");
+    }
+}
+
 impl Invalidator {
     /// Invalidates the kernel's cache whenever files become outdated. Runs until the future is dropped.
     pub(super) async fn run(self) {

@@ -9,6 +9,7 @@ use super::caller_identity::CallerIds;
 use super::signals::{CallerState, WaitKind, ends_wait};
 use fuser::{Errno, Request, RequestId};
 use parking_lot::{Condvar, Mutex, MutexGuard};
+use serde::{Deserialize, Serialize};
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -16,6 +17,13 @@ use tokio_util::sync::CancellationToken;
 
 /// Time between two checks of the callers.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
+
+/// The id of a request, and the thread that has sent it.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub(super) struct RequestSource {
+    pub(super) request: u64,
+    caller: u32,
+}
 
 struct WaitingRequest {
     /// The thread that has sent the request.
@@ -83,11 +91,23 @@ impl Waits {
 
     /// Begins the wait of a request that continues in a task.
     pub(super) fn begin(self: &Arc<Self>, request: &Request, kind: WaitKind) -> Wait {
+        self.begin_for(self.source(request), kind)
+    }
+
+    pub(super) fn source(&self, request: &Request) -> RequestSource {
+        RequestSource {
+            request: request.request_id().0,
+            caller: self.caller_ids.of(request),
+        }
+    }
+
+    /// As [`Self::begin`], for a request that another process may have read.
+    pub(super) fn begin_for(self: &Arc<Self>, source: RequestSource, kind: WaitKind) -> Wait {
         let interrupted = CancellationToken::new();
         let token = interrupted.clone();
         Wait {
             interrupted,
-            _listed: self.list(request, kind, move || token.cancel()),
+            _listed: self.list(source, kind, move || token.cancel()),
         }
     }
 
@@ -95,18 +115,17 @@ impl Waits {
     /// request is being answered.
     fn list(
         self: &Arc<Self>,
-        request: &Request,
+        RequestSource { request, caller }: RequestSource,
         kind: WaitKind,
         interrupt: impl FnOnce() + Send + 'static,
     ) -> Listed {
         let waiting = WaitingRequest {
-            caller: self.caller_ids.of(request),
+            caller,
             kind,
             since: Instant::now(),
             signalled: false,
             interrupt: Box::new(interrupt),
         };
-        let request = request.request_id().0;
         let mut list = self.list.lock();
         list.requests.insert(request, waiting);
         if !list.watched {
@@ -135,6 +154,14 @@ impl Waits {
             .signalled = true;
         self.signalled.notify_one();
         Ok(())
+    }
+
+    /// Whether the caller of a request that was listed has got a signal.
+    pub(super) fn is_signalled(&self, source: RequestSource) -> bool {
+        let list = self.list.lock();
+        list.requests
+            .get(&source.request)
+            .is_none_or(|one| one.signalled)
     }
 
     fn watch(&self) {
@@ -193,7 +220,7 @@ impl<R: Send + 'static> SharedReply<R> {
     ) -> Self {
         let reply = Arc::new(Mutex::new(Some(reply)));
         let shared = Arc::clone(&reply);
-        let _listed = waits.list(request, kind, move || {
+        let _listed = waits.list(waits.source(request), kind, move || {
             if let Some(reply) = shared.lock().take() {
                 refuse(reply);
             }

@@ -45,7 +45,12 @@ pub(super) struct MountTerms {
 }
 
 impl MountTerms {
-    pub(super) fn new(mount_point: &Path, options: &MountOptions, more: MoreMountFlags) -> Self {
+    pub(super) fn new(
+        mount_point: &Path,
+        options: &MountOptions,
+        more: MoreMountFlags,
+        is_shared: bool,
+    ) -> Self {
         let user = nix::unistd::geteuid();
         let flags = options.flags;
         let allows_others =
@@ -53,7 +58,8 @@ impl MountTerms {
         let max_read = format!("max_read={}", more.max_read.unwrap_or(0));
         let all = [
             (true, if options.read_only { "ro" } else { "rw" }),
-            (options.tail.standby, "standby"),
+            (is_shared, "shared"),
+            (options.tail.standby && !is_shared, "standby"),
             (options.hide_snapshots, "nosnapdir"),
             (allows_others, "allow_other"),
             (flags.access == Access::OwnerAndRoot, "allow_root"),

@@ -3,8 +3,8 @@
 use super::channel::{ReplaceChannel, is_closed, unexpected};
 use super::messages::{HandedState, MountTerms, ReplaceMessage};
 use super::{InheritedMount, ReplaceError, systemd};
-use crate::fuse::{MoreMountFlags, MountHandle};
-use crate::run::MountOptions;
+use crate::fuse::MountHandle;
+use crate::run::{MountOptions, RunOptions};
 use nix::sys::signal::{Signal, kill};
 use nix::sys::socket::{getsockopt, sockopt::PeerCredentials};
 use nix::unistd::{Pid, dup2_stdin, execve};
@@ -44,12 +44,16 @@ pub(crate) struct ReplaceListener {
 }
 
 impl ReplaceListener {
-    /// Returns `None` after a failure, because the mount works without the socket. The state directory must be locked.
+    /// Returns `None` if the mount cannot be replaced, and after a failure, because the mount works without the socket.
+    /// The state directory must be locked.
     pub(crate) fn bind(
         mount_point: &Path,
         options: &MountOptions,
-        flags: MoreMountFlags,
+        more: &RunOptions,
     ) -> Option<Self> {
+        if !more.replaceable || options.snapshot.is_some() {
+            return None;
+        }
         let path = StateDir::new(&options.state_dir).replace_socket();
         let listener = server::bind(&path).inspect_err(|error| {
             tracing::warn!(path = %path.display(), %error, "cannot listen; `qsfs mount --replace` will not work");
@@ -57,7 +61,7 @@ impl ReplaceListener {
         Some(Self {
             listener: listener.ok()?,
             path,
-            terms: MountTerms::new(mount_point, options, flags),
+            terms: MountTerms::new(mount_point, options, more.flags, more.shared.is_some()),
         })
     }
 

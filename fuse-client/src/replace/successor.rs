@@ -22,6 +22,15 @@ pub fn take_mount(
     options: &MountOptions,
     flags: MoreMountFlags,
 ) -> Result<Arc<InheritedMount>, ReplaceError> {
+    take_mount_as(options, flags, false)
+}
+
+/// As [`take_mount`], for a shared or an unshared mount.
+pub fn take_mount_as(
+    options: &MountOptions,
+    flags: MoreMountFlags,
+    is_shared: bool,
+) -> Result<Arc<InheritedMount>, ReplaceError> {
     let mounted = MountedVolume::find(&options.mountpoint).ok_or(ReplaceError::NotMounted)?;
     let socket = StateDir::new(&options.state_dir).replace_socket();
     let channel = match short_path(&socket).and_then(|(_dir, path)| UnixStream::connect(path)) {
@@ -43,7 +52,7 @@ pub fn take_mount(
     device.map_err(|error| {
         std::io::Error::new(error.kind(), format!("opening /dev/fuse: {error}"))
     })?;
-    let terms = MountTerms::new(mounted.path(), options, flags);
+    let terms = MountTerms::new(mounted.path(), options, flags, is_shared);
     channel.send(&ReplaceMessage::Request(terms), &[])?;
     let (state, descriptors) = match channel.receive(ANSWER_MAX)? {
         (ReplaceMessage::State(state), descriptors) => (state, descriptors),

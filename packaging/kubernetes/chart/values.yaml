@@ -42,7 +42,7 @@ mounts:
   # Time for the last push when the pod is deleted. A mount keeps at most 20 minutes of upload waiting.
   stopSeconds: 1500
   # Whether an upgrade moves the mounts of each node to a new pod, without a drain. A node then needs room for two such
-  # pods. The upgrade waits at a node with a ReadWriteMany volume until that node is drained.
+  # pods. The upgrade waits at a node whose mounts are too old for that, until that node is drained.
   replace: false
   # For all volumes of a node. A busy one needs up to 512 MiB; at the limit, all are killed.
   resources: {requests: {cpu: 250m, memory: 512Mi}, limits: {memory: 16Gi}}

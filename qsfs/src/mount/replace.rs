@@ -1,11 +1,12 @@
 //! `qsfs mount --replace`: the checks of the new process, and the return of the old process if the new one fails.
 
-use super::{MountArguments, foreground, parsed_options};
+use super::{MountArguments, foreground, parsed_options, sharing};
 use crate::exit::{self, CommandError};
 use anyhow::Context as _;
 use qsfs_fs::filesystem::CONTROL_XATTR;
 use qsfs_fuse_client::fuse::MountedVolume;
-use qsfs_fuse_client::replace::{InheritedMount, ReplaceError, take_mount};
+use qsfs_fuse_client::internal::take_mount_as;
+use qsfs_fuse_client::replace::{InheritedMount, ReplaceError};
 use qsfs_fuse_client::run::MountOptions;
 use qsfs_proto::ErrorKind;
 use qsfs_volume::Volume;
@@ -31,9 +32,9 @@ fn failed(arguments: &MountArguments) -> String {
 /// Refuses what can never be replaced, and fills in the mount point and the state directory of the running mount.
 pub(super) fn prepare(arguments: &mut MountArguments) -> anyhow::Result<()> {
     let parsed = parsed_options(arguments);
-    if parsed.shared || parsed.remount || arguments.source.snapshot.is_some() {
-        let why = "--replace does not work for a shared mount, a snapshot or a retained state, nor with -o remount; \
-                   unmount and mount again";
+    if parsed.remount || arguments.source.snapshot.is_some() {
+        let why = "--replace does not work for a snapshot or a retained state, nor with -o remount; unmount and mount \
+                   again";
         return Err(CommandError::new(ErrorKind::Usage, why).into());
     }
     let mounted = MountedVolume::find(&arguments.dir).ok_or(ReplaceError::NotMounted);
@@ -64,8 +65,10 @@ pub(super) async fn take(
 ) -> anyhow::Result<Arc<InheritedMount>> {
     let checked = Volume::check_options(&options.volume_options()).await;
     checked.with_context(|| failed(arguments))?;
+    let is_shared = sharing(arguments)?.is_some();
     let flags = parsed_options(arguments).more_flags;
-    tokio::task::block_in_place(|| take_mount(options, flags)).with_context(|| failed(arguments))
+    tokio::task::block_in_place(|| take_mount_as(options, flags, is_shared))
+        .with_context(|| failed(arguments))
 }
 
 /// Serves the mount again after the new process has failed.

@@ -1,5 +1,7 @@
 //! `qsfs mount --replace`: programs notice only a pause, whether the new process succeeds or fails.
 
+mod shared;
+
 use crate::harness::{PROGRAM, patient_cluster};
 use nix::sys::signal::Signal;
 use qsfs_jepsen_tests::dev_cluster::shell;
@@ -18,11 +20,16 @@ pub(crate) struct BusyProgram(Child);
 
 impl BusyProgram {
     pub(crate) fn start(dir: &Path) -> Self {
+        Self::start_with(dir, &[])
+    }
+
+    fn start_with(dir: &Path, options: &[&str]) -> Self {
         fs::create_dir(dir).unwrap();
         let mut python = Command::new("python3");
         python
             .args(["-c", include_str!("replace/program.py")])
-            .arg(dir);
+            .arg(dir)
+            .args(options);
         python.stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut program = Self(python.spawn().unwrap());
         let mut output = program.0.stdout.take().unwrap();

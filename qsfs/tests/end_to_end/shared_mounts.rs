@@ -40,7 +40,7 @@ pub(crate) fn report(cluster: &DevCluster, mount: &ClientMachine) -> Result<Shar
         .map_err(|error| error.to_string())
 }
 
-fn open(mount: &ClientMachine, name: &str) -> File {
+pub(crate) fn open(mount: &ClientMachine, name: &str) -> File {
     let mut options = File::options();
     options.read(true).write(true).create(true).truncate(false);
     options.open(mount.dir.join(name)).unwrap()
@@ -54,7 +54,7 @@ pub(crate) fn errno<T>(outcome: io::Result<T>) -> Option<i32> {
     outcome.err().and_then(|error| error.raw_os_error())
 }
 
-fn is_locked(file: &File) -> bool {
+pub(crate) fn is_locked(file: &File) -> bool {
     match file.try_lock() {
         Ok(()) => file.unlock().map(|()| false).unwrap(),
         Err(TryLockError::WouldBlock) => true,

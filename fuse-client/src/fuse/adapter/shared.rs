@@ -6,15 +6,17 @@
 
 mod directories;
 mod entries;
+mod locks;
 mod processes;
+mod suspension;
 
 pub(in crate::fuse) use processes::LocalProcesses;
+pub(in crate::fuse) use suspension::SavedShared;
 
 use super::Adapter;
 use super::kernel::{self, KernelChecks};
 use super::kind::{LockRequest, MountKind, Name, Opened, Position};
 use super::serving::{OnInterrupt, Outcome, Serving};
-use crate::fuse::convert::logged;
 use crate::fuse::holes::reply_offset;
 use crate::fuse::invalidator::drop_pages;
 use crate::fuse::signals::WaitKind;
@@ -25,6 +27,7 @@ use fuser::{
     ReplyEmpty, ReplyEntry, ReplyLock, ReplyLseek, ReplyWrite, WriteFlags,
 };
 use futures::FutureExt;
+use locks::{AskedLock, LockRequests};
 use parking_lot::Mutex;
 use qsfs_fs::filesystem::{CONTROL_XATTR, Caller, FsError, NewMode, Seek};
 use qsfs_fs::namespace::{Attributes, Ino, RenameMode};
@@ -54,6 +57,7 @@ pub(in crate::fuse) struct Shared {
     /// The open files, by the number that the kernel knows them by.
     handles: Mutex<HashMap<u64, Arc<FileHandle>>>,
     last_handle: AtomicU64,
+    lock_requests: Arc<LockRequests>,
 }
 
 impl Shared {
@@ -66,6 +70,7 @@ impl Shared {
         Self {
             control_socket: filesystem
                 .and_then(|filesystem| filesystem.getxattr(Ino::ROOT, CONTROL_XATTR).ok()),
+            lock_requests: LockRequests::new(Arc::clone(&mount), parts.clone()),
             mount,
             flags,
             parts,
@@ -112,7 +117,9 @@ impl Shared {
             if outdated.is_empty() {
                 continue;
             }
+            let gate = Arc::clone(&self.parts.workers.gate);
             let invalidate = move || {
+                let _unfinished = gate.wait_to_drop_pages();
                 for (ino, file) in outdated {
                     for range in file.ranges {
                         drop_pages(&kernel, ino, &range);
@@ -387,7 +394,8 @@ impl MountKind for Shared {
         let mut releasing = Box::pin(async move { mount.release(&handle).await });
         let _runtime = self.parts.runtime.enter();
         if releasing.as_mut().now_or_never().is_none() {
-            tokio::spawn(releasing);
+            let unfinished = self.parts.workers.gate.answer_later();
+            tokio::spawn(releasing.map(|()| drop(unfinished)));
         }
         Ok(())
     }
@@ -412,27 +420,22 @@ impl MountKind for Shared {
             let serving = serving.on_interrupt(OnInterrupt::Continue(WaitKind::Leader, Errno::EIO));
             return serving.done(async move |kind| kind.mount.unlock(&*handle?, lock).await);
         }
-        // The leader decides whether an interrupted request has got the lock, so the request goes on until then.
-        let Serving {
-            request,
-            reply,
-            timer,
-            ..
-        } = serving;
-        let wait = if waits {
-            WaitKind::Lock
-        } else {
-            WaitKind::Leader
+        let Ok(handle) = handle else {
+            return serving.reply.error(Errno::EBADF);
         };
-        let (wait, mount) = (
-            self.parts.waits.begin(request, wait),
-            Arc::clone(&self.mount),
-        );
-        self.parts.runtime.spawn(async move {
+        let asked = AskedLock {
+            source: self.parts.waits.source(serving.request),
+            handle: asked.handle.0,
+            lock,
+            waits,
+            was_signalled: false,
+        };
+        let Serving { reply, timer, .. } = serving;
+        self.lock_requests.begin(asked, handle, move |outcome| {
             let _timer = timer;
-            match async { mount.lock(&*handle?, lock, waits, wait.interrupted()).await }.await {
+            match outcome {
                 Ok(()) => reply.ok(),
-                Err(error) => reply.error(logged("lock", error.errno(), &error)),
+                Err(errno) => reply.error(errno),
             }
         });
     }

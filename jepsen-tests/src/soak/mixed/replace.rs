@@ -27,6 +27,11 @@ impl MixedSoak {
 
     fn replace_process(&mut self, at: usize) -> anyhow::Result<()> {
         self.write_files()?;
+        self.replace_while_in_use(at);
+        self.write_files()
+    }
+
+    pub(super) fn replace_while_in_use(&mut self, at: usize) {
         self.say(format_args!("  {} is replaced", self.machines[at].name));
         // A follower refuses while its reader has a removed file open.
         wait_for("a replacement", || {
@@ -37,6 +42,5 @@ impl MixedSoak {
             let status = self.machines[at].status(self.cluster());
             holds(status.is_object(), status)
         });
-        self.write_files()
     }
 }

@@ -74,7 +74,8 @@ impl MixedSoak {
         Ok(())
     }
 
-    /// Runs a writer on each mount while the leading mount changes, and adds their files to the model.
+    /// Runs a writer on each mount while processes are replaced and the leading mount changes, and adds their files to
+    /// the model.
     fn write_together(&mut self) -> anyhow::Result<()> {
         use LeaderChange::{Handover, Kill};
         let seeds = RecordSeeds::of_event(self.report.events);
@@ -92,6 +93,11 @@ impl MixedSoak {
         let roots = WRITERS.map(|at| self.machines[at].dir.clone());
         let mut writers = SharedWriters::start(roots.collect(), seeds)?;
         writers.wait_for_progress()?;
+        for at in [self.choose_other(), self.writer] {
+            self.replace_while_in_use(at);
+            writers.wait_for_progress()?;
+        }
+        self.find_writer()?;
         for change in self.choose::<&[LeaderChange]>(&[&[Handover], &[Kill], &[Handover, Kill]]) {
             match change {
                 Handover => self.hand_leadership_over()?,

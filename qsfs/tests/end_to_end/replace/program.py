@@ -89,5 +89,7 @@ mapping[1:] = b"b"
 mapping.close()
 assert stored(mapped) == b"ab"
 assert [entry.name for entry in [first, *listing]] == names
-os.chmod(".", 0o700)
-assert os.stat(".").st_nlink == 0
+# A shared mount forgets a removed directory at once.
+if "--shared" not in sys.argv:
+    os.chmod(".", 0o700)
+    assert os.stat(".").st_nlink == 0

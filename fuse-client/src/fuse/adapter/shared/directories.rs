@@ -11,6 +11,7 @@
 //! thread has done something else, the kernel's second attempt succeeds.
 
 use qsfs_fs::namespace::Ino;
+use serde::{Deserialize, Serialize};
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
@@ -18,7 +19,7 @@ use std::time::{Duration, Instant};
 const STEP_MAX: Duration = Duration::from_secs(60);
 
 /// The number by which the kernel knows an inode.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub(super) struct NodeId(pub(super) u64);
 
 impl NodeId {
@@ -34,13 +35,21 @@ impl NodeId {
 /// A name in a directory of the kernel.
 type Place = (NodeId, Box<[u8]>);
 
-#[derive(Debug)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
 struct Node {
     id: NodeId,
     /// The lookups that the kernel has not forgotten.
     lookups: u64,
     /// `None` for a directory that was opened by a file handle.
     place: Option<Place>,
+}
+
+/// A node on its way to another process.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct SavedNode {
+    node: Node,
+    /// Whether its place still leads to it.
+    is_child: bool,
 }
 
 /// The directories that the kernel has in memory, outside of snapshots.
@@ -54,6 +63,30 @@ pub(super) struct Directories {
 }
 
 impl Directories {
+    pub(super) fn save(&self) -> Vec<SavedNode> {
+        let save = |node: &Node| SavedNode {
+            node: node.clone(),
+            is_child: (node.place.as_ref())
+                .is_some_and(|(parent, name)| self.child(*parent, name) == Some(node.id)),
+        };
+        self.nodes.values().flatten().map(save).collect()
+    }
+
+    pub(super) fn restore(saved: &[SavedNode]) -> Self {
+        let mut known = Self::default();
+        for SavedNode { node, is_child } in saved {
+            known
+                .nodes
+                .entry(node.id.ino())
+                .or_default()
+                .push(node.clone());
+            if *is_child {
+                known.put(node.id, node.place.clone());
+            }
+        }
+        known
+    }
+
     fn node(&mut self, id: NodeId) -> Option<&mut Node> {
         let nodes = self.nodes.get_mut(&id.ino())?;
         nodes.iter_mut().find(|node| node.id == id)
@@ -206,6 +239,7 @@ mod tests {
         let (x, y) = (known.found((A, b"x"), X), known.found((B, b"y"), Ino(10)));
         known.renamed((A, b"x"[..].into()), (B, b"y"[..].into()), true);
         assert_eq!((known.parent(x), known.parent(y)), (Some(B), Some(A)));
+        let mut known = Directories::restore(&known.save());
         known.renamed((B, b"y"[..].into()), (y, b"z"[..].into()), false);
         assert_eq!(known.found((y, b"z"), X), x);
     }

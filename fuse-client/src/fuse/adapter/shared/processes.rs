@@ -1,6 +1,7 @@
 //! Finds out from `/proc` which processes use a shared mount, so that it can fence those that have lost a lock.
 
 use crate::fuse::caller_identity::status_fields;
+use crate::fuse::mount_table;
 use qsfs_fs::namespace::Ino;
 use qsfs_shared::internal::Processes;
 use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
@@ -25,8 +26,13 @@ fn identify(path: &Path) -> io::Result<((u32, u32), u64)> {
 
 impl LocalProcesses {
     pub(in crate::fuse) fn of(mount_point: &Path) -> Self {
+        // The mount table is asked, because the mount answers no request yet.
+        let device = mount_table::mounted_at(mount_point).and_then(|line| {
+            let (major, minor) = line.device.split_once(':')?;
+            major.parse().ok().zip(minor.parse().ok())
+        });
         // No file has this device, so that only the processes that have asked for locks are fenced.
-        let device = identify(mount_point).map_or((0, 0), |(device, _)| device);
+        let device = device.unwrap_or((0, 0));
         Self { device }
     }
 }
