@@ -25,7 +25,8 @@ pub enum NewFile {
 }
 
 impl NewFile {
-    pub(crate) fn create(
+    #[doc(hidden)]
+    pub fn create(
         &self,
         filesystem: &FileSystem,
         (parent, name): (Ino, &[u8]),
@@ -154,7 +155,8 @@ impl Change {
 
     /// Carries out the change so that at most one operation records its result. Returns the number of a new inode or of
     /// the copied bytes, and otherwise 0.
-    pub(crate) fn run(&self, filesystem: &FileSystem, caller: Caller) -> Result<u64, FsError> {
+    #[doc(hidden)]
+    pub fn run(&self, filesystem: &FileSystem, caller: Caller) -> Result<u64, FsError> {
         let clear_privileges = caller.uid != 0;
         let done = match self {
             Self::Create { parent, name, file } => {

@@ -1,4 +1,5 @@
 //! What the other crates of QSFS need from this one. It is not offered to other programs, and may change at any time.
 
-pub use crate::mount::{Processes, SavedHandle, SuspendedMount, on_behalf_of};
-pub use crate::volume_calls::VolumeCalls;
+pub use crate::mount::{Processes, SavedHandle, Subject, SuspendedMount, on_behalf_of};
+pub use crate::space::{DISK_PATIENCE, space_patience};
+pub use crate::volume_calls::{Pending, VolumeCalls};

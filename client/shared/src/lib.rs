@@ -28,6 +28,7 @@ mod mount;
 mod protocol;
 mod recent_records;
 mod seeded_bugs;
+mod space;
 mod volume_calls;
 
 pub use change::{Change, NewFile};

@@ -17,6 +17,7 @@ mod writes;
 
 pub use files::{FileHandle, SavedHandle};
 pub use programs::{Processes, on_behalf_of};
+pub use replica::Subject;
 pub use suspension::SuspendedMount;
 pub use writes::{WRITE_BYTES_MAX, WriteMode};
 

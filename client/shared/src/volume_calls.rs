@@ -1,64 +1,89 @@
-//! The calls on names and attributes, which are the same on a shared and an unshared volume.
+//! The calls that FUSE, S3 and the library make, which are the same on a shared and an unshared volume.
 
 use crate::change::{Change, NewFile};
 use crate::error::SharedError;
-use crate::mount::{FileHandle, SharedMount};
-use qsfs_fs::filesystem::{AttributeChange, Caller, FileSystem, FsError};
+use crate::mount::{FileHandle, SharedMount, Subject, WriteMode};
+use qsfs_fs::filesystem::{AttributeChange, Caller, FileSystem, FsError, NewMode};
 use qsfs_fs::namespace::{Attributes, Ino};
 use std::sync::Arc;
 
 type Result<T> = std::result::Result<T, SharedError>;
 
-/// Each method is described at [`SharedMount`]. On a [`FileSystem`], every future is ready when it is first polled.
+/// The future of a call.
+pub trait Pending<T>: Future<Output = Result<T>> + Send {}
+
+impl<T, F: Future<Output = Result<T>> + Send> Pending<T> for F {}
+
+/// Each method without a description has that of [`SharedMount`].
 ///
 /// A new kind of change needs only a new variant of [`Change`].
 #[expect(missing_docs, reason = "the methods are those of `SharedMount`")]
-pub trait VolumeCalls: Send + Sync + 'static {
-    /// An open file, through which a program makes a change.
+pub trait VolumeCalls: Clone + Send + Sync + 'static {
+    /// An open file.
     type Handle: Send + Sync;
 
     /// Returns the filesystem as it is now, even if that may be outdated.
     fn filesystem(&self) -> Option<Arc<FileSystem>>;
 
-    /// Returns the filesystem for one read, once it may be read. With a directory, that has all its names by then.
-    fn readable(&self, listed: Option<Ino>)
-    -> impl Future<Output = Result<Arc<FileSystem>>> + Send;
+    /// Returns the filesystem for one read, once it may be read. By then it shows all changes of the subject.
+    fn readable(&self, subject: Option<Subject<'_>>) -> impl Pending<Arc<FileSystem>>;
 
-    fn lookup(
-        &self,
-        parent: Ino,
-        name: &[u8],
-    ) -> impl Future<Output = Result<Option<Attributes>>> + Send;
+    fn lookup(&self, parent: Ino, name: &[u8]) -> impl Pending<Option<Attributes>>;
 
-    fn getattr(&self, ino: Ino) -> impl Future<Output = Result<Attributes>> + Send;
+    fn lookup_on_path(&self, parent: Ino, name: &[u8]) -> impl Pending<Option<Attributes>> {
+        self.lookup(parent, name)
+    }
+
+    fn getattr(&self, ino: Ino) -> impl Pending<Attributes>;
 
     fn change(
         &self,
         change: Change,
         caller: Caller,
         through: Option<&Self::Handle>,
-    ) -> impl Future<Output = Result<u64>> + Send;
+    ) -> impl Pending<u64>;
 
     fn setattr(
         &self,
         change: (Ino, AttributeChange),
         caller: Caller,
         through: Option<&Self::Handle>,
-    ) -> impl Future<Output = Result<Attributes>> + Send;
+    ) -> impl Pending<Attributes>;
 
-    fn create(
-        &self,
-        name: (Ino, &[u8]),
-        file: NewFile,
-        caller: Caller,
-    ) -> impl Future<Output = Result<Attributes>> + Send;
+    fn create(&self, name: (Ino, &[u8]), file: NewFile, caller: Caller)
+    -> impl Pending<Attributes>;
 
-    fn link(
+    fn link(&self, ino: Ino, name: (Ino, &[u8]), caller: Caller) -> impl Pending<Attributes>;
+
+    fn open(&self, ino: Ino, flags: i32) -> impl Pending<Self::Handle>;
+
+    fn create_unnamed(
         &self,
-        ino: Ino,
-        name: (Ino, &[u8]),
+        parent: Ino,
+        mode: NewMode,
         caller: Caller,
-    ) -> impl Future<Output = Result<Attributes>> + Send;
+    ) -> impl Pending<(Attributes, Self::Handle)>;
+
+    fn read(&self, handle: &Self::Handle, offset: u64, bytes: usize) -> impl Pending<Vec<u8>>;
+
+    /// Writes at most [`crate::WRITE_BYTES_MAX`] bytes. An error may only show at a later call with the handle.
+    fn write(&self, handle: &Self::Handle, offset: u64, data: &[u8]) -> impl Pending<()>;
+
+    fn flush(&self, handle: &Self::Handle) -> impl Pending<()>;
+
+    fn release(&self, handle: &Self::Handle) -> impl Future<Output = ()> + Send;
+
+    /// Whether a change is answered before it is durable, so that only [`FileSystem::sync`] makes it so.
+    fn answers_early(&self) -> bool;
+
+    /// Runs `read` on what [`Self::readable`] returns.
+    fn look_at<T>(
+        &self,
+        subject: Option<Subject<'_>>,
+        read: impl FnOnce(&FileSystem) -> std::result::Result<T, FsError> + Send,
+    ) -> impl Pending<T> {
+        async move { Ok(read(&*self.readable(subject).await?)?) }
+    }
 }
 
 impl VolumeCalls for Arc<SharedMount> {
@@ -68,111 +93,88 @@ impl VolumeCalls for Arc<SharedMount> {
         SharedMount::filesystem(self)
     }
 
-    async fn readable(&self, listed: Option<Ino>) -> Result<Arc<FileSystem>> {
-        let share = |filesystem: &Arc<FileSystem>| Ok(Arc::clone(filesystem));
-        match listed {
-            Some(directory) => self.list(directory, share).await,
-            None => self.inspect(share).await,
-        }
+    fn readable(&self, subject: Option<Subject<'_>>) -> impl Pending<Arc<FileSystem>> {
+        self.replica_of(subject)
     }
 
-    async fn lookup(&self, parent: Ino, name: &[u8]) -> Result<Option<Attributes>> {
-        SharedMount::lookup(self, parent, name).await
+    fn lookup(&self, parent: Ino, name: &[u8]) -> impl Pending<Option<Attributes>> {
+        SharedMount::lookup(self, parent, name)
     }
 
-    async fn getattr(&self, ino: Ino) -> Result<Attributes> {
-        SharedMount::getattr(self, ino).await
+    fn lookup_on_path(&self, parent: Ino, name: &[u8]) -> impl Pending<Option<Attributes>> {
+        SharedMount::lookup_on_path(self, parent, name)
     }
 
-    async fn change(
+    fn getattr(&self, ino: Ino) -> impl Pending<Attributes> {
+        SharedMount::getattr(self, ino)
+    }
+
+    fn change(
         &self,
         change: Change,
         caller: Caller,
         through: Option<&FileHandle>,
-    ) -> Result<u64> {
-        SharedMount::change(self, change, caller, through).await
+    ) -> impl Pending<u64> {
+        SharedMount::change(self, change, caller, through)
     }
 
-    async fn setattr(
+    fn setattr(
         &self,
         change: (Ino, AttributeChange),
         caller: Caller,
         through: Option<&FileHandle>,
-    ) -> Result<Attributes> {
-        SharedMount::setattr(self, change, caller, through).await
+    ) -> impl Pending<Attributes> {
+        SharedMount::setattr(self, change, caller, through)
     }
 
-    async fn create(
+    fn create(
         &self,
         name: (Ino, &[u8]),
         file: NewFile,
         caller: Caller,
-    ) -> Result<Attributes> {
-        SharedMount::create(self, name, file, caller).await
+    ) -> impl Pending<Attributes> {
+        SharedMount::create(self, name, file, caller)
     }
 
-    async fn link(&self, ino: Ino, name: (Ino, &[u8]), caller: Caller) -> Result<Attributes> {
-        SharedMount::link(self, ino, name, caller).await
-    }
-}
-
-fn check_period(
-    filesystem: &FileSystem,
-    opened_in: Option<&u64>,
-) -> std::result::Result<(), FsError> {
-    opened_in.map_or(Ok(()), |period| filesystem.check_period(*period))
-}
-
-impl VolumeCalls for Arc<FileSystem> {
-    /// The [write period](FileSystem::write_period) in which the file was opened.
-    type Handle = u64;
-
-    fn filesystem(&self) -> Option<Self> {
-        Some(Self::clone(self))
+    fn link(&self, ino: Ino, name: (Ino, &[u8]), caller: Caller) -> impl Pending<Attributes> {
+        SharedMount::link(self, ino, name, caller)
     }
 
-    async fn readable(&self, _listed: Option<Ino>) -> Result<Self> {
-        Ok(Self::clone(self))
+    fn open(&self, ino: Ino, flags: i32) -> impl Pending<FileHandle> {
+        SharedMount::open(self, ino, flags)
     }
 
-    async fn lookup(&self, parent: Ino, name: &[u8]) -> Result<Option<Attributes>> {
-        Ok(FileSystem::lookup(self, parent, name)?)
-    }
-
-    async fn getattr(&self, ino: Ino) -> Result<Attributes> {
-        Ok(FileSystem::getattr(self, ino)?)
-    }
-
-    async fn change(&self, change: Change, caller: Caller, through: Option<&u64>) -> Result<u64> {
-        check_period(self, through)?;
-        Ok(change.run(self, caller)?)
-    }
-
-    async fn setattr(
+    fn create_unnamed(
         &self,
-        (ino, change): (Ino, AttributeChange),
+        parent: Ino,
+        mode: NewMode,
         caller: Caller,
-        through: Option<&u64>,
-    ) -> Result<Attributes> {
-        check_period(self, through)?;
-        Ok(FileSystem::setattr(self, ino, change, caller)?)
+    ) -> impl Pending<(Attributes, FileHandle)> {
+        SharedMount::create_unnamed(self, parent, mode, caller)
     }
 
-    async fn create(
-        &self,
-        name: (Ino, &[u8]),
-        file: NewFile,
-        caller: Caller,
-    ) -> Result<Attributes> {
-        Ok(file.create(self, name, caller)?)
+    fn read(&self, handle: &FileHandle, offset: u64, bytes: usize) -> impl Pending<Vec<u8>> {
+        SharedMount::read(self, handle, offset, bytes)
     }
 
-    async fn link(
-        &self,
-        ino: Ino,
-        (parent, name): (Ino, &[u8]),
-        caller: Caller,
-    ) -> Result<Attributes> {
-        Ok(FileSystem::link(self, ino, parent, name, caller)?)
+    fn write(&self, handle: &FileHandle, offset: u64, data: &[u8]) -> impl Pending<()> {
+        let mode = WriteMode {
+            offset: Some(offset),
+            clear_privileges: false,
+            is_synchronous: false,
+        };
+        SharedMount::write(self, handle, mode, data)
+    }
+
+    fn flush(&self, handle: &FileHandle) -> impl Pending<()> {
+        SharedMount::flush(self, handle)
+    }
+
+    fn release(&self, handle: &FileHandle) -> impl Future<Output = ()> + Send {
+        SharedMount::release(self, handle)
+    }
+
+    fn answers_early(&self) -> bool {
+        SharedMount::answers_early(self)
     }
 }

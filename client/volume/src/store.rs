@@ -69,7 +69,7 @@ pub use crate::compat::store::*;
 
 /// Time limit for a write that waits for local disk space which no push is about to free. After this time the write
 /// fails with ENOSPC.
-pub const WRITER_WAIT_MAX: Duration = Duration::from_secs(10);
+pub const WRITER_WAIT_MAX: Duration = qsfs_shared::internal::DISK_PATIENCE;
 
 /// When the store seals and syncs its datafiles.
 #[derive(Debug, Clone, Copy)]

@@ -6,7 +6,6 @@
 //! close: push the backlog while time permits -> release the lease -> unlock the state directory
 //! ```
 
-mod contents;
 mod control_handler;
 mod frontend;
 mod options;
@@ -14,6 +13,7 @@ mod prepare;
 mod report;
 mod retained;
 mod shared;
+pub(crate) mod unshared;
 mod write_retry;
 
 pub use frontend::{DetachError, Frontend};
@@ -28,17 +28,21 @@ use crate::pins;
 use crate::session::Session;
 use crate::state::StateLock;
 use crate::store::layout::StateDir;
+use bytes::Bytes;
 use control_handler::ControlHandler;
 use frontend::NoFrontend;
-use qsfs_fs::filesystem::FileSystem;
+use qsfs_fs::filesystem::{FileSystem, FsError};
+use qsfs_fs::namespace::Ino;
 use qsfs_proto::identity::LiveIdentity;
 use qsfs_proto::renewal::Renewal;
+use qsfs_shared::WRITE_BYTES_MAX;
 use report::MountReporter;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::task::JoinHandle;
 use tokio_util::sync::{CancellationToken, DropGuard};
+use unshared::{UnsharedCalls, UnsharedFile};
 
 /// How long a volume whose front end cannot start may push before it gives the lease back.
 const FAILED_START_PUSH: Duration = Duration::from_secs(1);
@@ -49,7 +53,7 @@ const FAILED_START_PUSH: Duration = Duration::from_secs(1);
 /// expires.
 pub struct Volume {
     session: Arc<Session>,
-    write_retry: WriteRetry,
+    calls: UnsharedCalls,
     dir: StateDir,
     shutdown_timeout: Duration,
     /// The task that changes the role and serves snapshot requests, with the guard that stops it.
@@ -151,7 +155,7 @@ impl Volume {
         // Box the future, because it is large and would make the futures of all callers large too.
         let (session, services) = Box::pin(prepare::begin_session(options, &dir)).await?;
         let volume = Self {
-            write_retry: WriteRetry::new(Arc::clone(session.filesystem.store())),
+            calls: UnsharedCalls::new(Arc::clone(&session.filesystem)),
             session: Arc::new(session),
             dir,
             shutdown_timeout: options.shutdown_timeout,
@@ -199,6 +203,25 @@ impl Volume {
     /// [`Self::read_at`] and [`Self::write_at`].
     pub fn filesystem(&self) -> &Arc<FileSystem> {
         &self.session.filesystem
+    }
+
+    /// Reads up to `bytes` bytes of a file, and fetches those that are not local. Fewer bytes mean that the file ends.
+    pub async fn read_at(&self, file: Ino, offset: u64, bytes: usize) -> Result<Vec<u8>, FsError> {
+        self.calls.read_at(file, offset, bytes).await
+    }
+
+    /// Writes to a file. If the local disk is full, this waits while the push makes room, and it slows down when data
+    /// is written faster than the link carries it. After an error, the beginning of the data may have been written.
+    pub async fn write_at(&self, file: Ino, mut offset: u64, data: Bytes) -> Result<(), FsError> {
+        let file = UnsharedFile {
+            ino: file,
+            write_period: None,
+        };
+        for part in data.chunks(WRITE_BYTES_MAX) {
+            self.calls.write_at(file, offset, part).await?;
+            offset += part.len() as u64;
+        }
+        Ok(())
     }
 
     /// Returns the session, which offers what the commands do: sync, snapshots, quotas and reports.

@@ -8,6 +8,7 @@ use crate::store::ObjectStore;
 use async_trait::async_trait;
 use http::Method;
 use qsfs_fs::namespace::Ino;
+use qsfs_shared::internal::{Subject, VolumeCalls};
 use qsfs_volume::access_keys::AccessKey;
 use s3s::access::{S3Access, S3AccessContext};
 use s3s::auth::{S3Auth, SecretKey};
@@ -29,7 +30,9 @@ impl ObjectStore {
     async fn access_key(&self, id: &str) -> S3Result<AccessKey> {
         let key = self
             .mount
-            .inspect_file(Ino::ROOT, |filesystem| AccessKey::find(filesystem, id))
+            .look_at(Some(Subject::File(Ino::ROOT)), |filesystem| {
+                AccessKey::find(filesystem, id)
+            })
             .await;
         key.map_err(from_volume)?.ok_or_else(|| {
             s3_error!(

@@ -1,7 +1,7 @@
 //! The S3 gateway: serves the top directories of a volume as buckets, and the files in them as objects.
 //!
 //! ```text
-//! server -> service (guard, CORS) -> s3s (signature, XML) -> access -> api -> store -> SharedMount
+//! server -> service (guard, CORS) -> s3s (signature, XML) -> access -> api -> store -> VolumeCalls
 //! ```
 //!
 //! A gateway is one of the shared mounts of its volume, and has no state of its own. Objects, uploads, settings and

@@ -1,7 +1,9 @@
-//! Finds, stores and removes objects through the shared mount.
+//! Finds, stores and removes objects through the calls of a volume. A gateway has those of a shared mount.
 
 pub(crate) mod contents;
 mod receive;
+#[cfg(test)]
+mod tests;
 pub(crate) mod uploads;
 
 use crate::conditions::Conditions;
@@ -16,6 +18,7 @@ use qsfs_fs::filesystem::{
     Caller, ExpectedFile, PathContents, PathTarget, PutPath, RemovePath, XATTR_VALUE_BYTES_MAX,
 };
 use qsfs_fs::namespace::{Attributes, Ino, Time, XattrMode};
+use qsfs_shared::internal::{Subject, VolumeCalls};
 use qsfs_shared::{Change, SharedError, SharedMount};
 use s3s::{S3Error, S3Result, s3_error};
 use serde::Serialize;
@@ -33,8 +36,8 @@ const ATTEMPTS_MAX: usize = 4;
 const COLLECTED_BYTES_MAX: usize = 32 << 20;
 
 #[derive(Clone)]
-pub(crate) struct ObjectStore {
-    pub(crate) mount: Arc<SharedMount>,
+pub(crate) struct ObjectStore<V = Arc<SharedMount>> {
+    pub(crate) mount: V,
     /// One permit for each byte that may still be collected.
     room: Arc<Semaphore>,
 }
@@ -82,8 +85,8 @@ fn keeps_changing() -> S3Error {
     )
 }
 
-impl ObjectStore {
-    pub(crate) fn new(mount: Arc<SharedMount>) -> Self {
+impl<V: VolumeCalls> ObjectStore<V> {
+    pub(crate) fn new(mount: V) -> Self {
         Self {
             mount,
             room: Arc::new(Semaphore::new(COLLECTED_BYTES_MAX)),
@@ -95,7 +98,7 @@ impl ObjectStore {
         self.mount.change(change, caller, None).await?;
         if self.mount.answers_early() {
             self.mount
-                .inspect(|filesystem| block_in_place(|| filesystem.sync()))
+                .look_at(None, |filesystem| block_in_place(|| filesystem.sync()))
                 .await?;
         }
         Ok(())
@@ -126,7 +129,7 @@ impl ObjectStore {
             // A file with this name would hide the snapshots from mounts.
             if self
                 .mount
-                .inspect(|filesystem| filesystem.snapshot_directory())
+                .look_at(None, |filesystem| filesystem.snapshot_directory())
                 .await
                 .map_err(from_volume)?
                 == *name
@@ -178,7 +181,7 @@ impl ObjectStore {
         };
         let object = self
             .mount
-            .inspect(|filesystem| StoredObject::read(filesystem, file))
+            .look_at(None, |filesystem| StoredObject::read(filesystem, file))
             .await;
         Ok((found, object.map_err(from_volume)?))
     }
@@ -202,7 +205,7 @@ impl ObjectStore {
         query: ListQuery<'_>,
         count: usize,
     ) -> S3Result<Vec<(String, Option<StoredObject>)>> {
-        let listed = self.mount.inspect_all(|filesystem| {
+        let listed = self.mount.look_at(Some(Subject::Everything), |filesystem| {
             block_in_place(|| listing::list(filesystem, root, query, count))
         });
         listed.await.map_err(from_volume)
@@ -232,7 +235,7 @@ impl ObjectStore {
     pub(crate) async fn put(
         &self,
         place: &ObjectPlace,
-        contents: &NewContents,
+        contents: &NewContents<V>,
         metadata: &mut ObjectMetadata,
         tags: &TextMap,
         conditions: &Conditions,
@@ -318,7 +321,9 @@ impl ObjectStore {
         name: &str,
     ) -> S3Result<Option<T>> {
         self.mount
-            .inspect_file(ino, |filesystem| read_xattr(filesystem, ino, name))
+            .look_at(Some(Subject::File(ino)), |filesystem| {
+                read_xattr(filesystem, ino, name)
+            })
             .await
             .map_err(from_volume)
     }

@@ -31,7 +31,7 @@ use kernel::KernelChecks;
 use kind::{LockRequest, LookupReply, MountKind, Name, Position};
 use qsfs_fs::filesystem::{AttributeChange, Caller, FileSystem, NewMode, is_acl};
 use qsfs_fs::namespace::{Attributes, Ino, Time};
-use qsfs_shared::internal::VolumeCalls;
+use qsfs_shared::internal::{Subject, VolumeCalls};
 use qsfs_shared::{Change, FileLock, LockFamily, NewFile};
 use serving::{Outcome, Serving, operation};
 use std::ffi::OsStr;
@@ -286,7 +286,7 @@ impl<K: MountKind> Filesystem for Adapter<K> {
         // Only a truncation comes with the handle of a file. Other handles may be those of directories.
         let through = size
             .and(handle)
-            .and_then(|handle| self.kind.handle(handle).ok());
+            .and_then(|handle| self.kind.opened(file, handle).ok());
         let change = (K::ino(file), change);
         self.serve(request, operation!("setattr"), file, reply).run(
             async move |kind| {
@@ -591,7 +591,7 @@ impl<K: MountKind> Filesystem for Adapter<K> {
             handle,
             offset,
         };
-        let listed = (offset == 0).then_some(K::ino(file));
+        let listed = (offset == 0).then_some(Subject::Listing(K::ino(file)));
         self.serve(request, operation!("readdir"), file, reply).run(
             async move |kind| kind.calls().readable(listed).await,
             move |kind, reply, filesystem| answers::reply_listing(kind, &filesystem, at, reply),
@@ -834,7 +834,7 @@ impl<K: MountKind> Filesystem for Adapter<K> {
         mode: i32,
         reply: ReplyEmpty,
     ) {
-        let (through, caller) = (self.kind.handle(handle), self.resizer(request, file));
+        let (through, caller) = (self.kind.opened(file, handle), self.resizer(request, file));
         let change = Change::Fallocate {
             ino: K::ino(file),
             offset,
@@ -882,7 +882,7 @@ impl<K: MountKind> Filesystem for Adapter<K> {
         _flags: CopyFileRangeFlags,
         reply: ReplyWrite,
     ) {
-        let (through, caller) = (self.kind.handle(to_handle), self.resizer(request, to));
+        let (through, caller) = (self.kind.opened(to, to_handle), self.resizer(request, to));
         let clears_privileges = caller.uid != 0 && self.may_set_id(to);
         let copy = Change::Copy {
             from: (K::ino(from), from_offset),

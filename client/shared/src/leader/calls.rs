@@ -5,6 +5,7 @@ use crate::blocking;
 use crate::host::{DatafileState, StagedData};
 use crate::protocol::{Answer, Call, READ_BYTES_MAX, Reply, Write, WriteData};
 use crate::seeded_bugs::SeededBug;
+use crate::space::space_patience;
 use qsfs_fs::filesystem::{Caller, FsError};
 use qsfs_fs::namespace::{CallId, Time};
 use qsfs_fs::store_api::StoreError;
@@ -17,8 +18,6 @@ use std::time::Duration;
 const PUSH_LOOK_EVERY: Duration = Duration::from_millis(10);
 /// Pause before another attempt to stage an upload.
 const STAGE_RETRY_PAUSE: Duration = Duration::from_millis(100);
-/// For how long a change waits for the local disk or the backends to free space, as on a mount that is not shared.
-const SPACE_PATIENCE: Duration = Duration::from_secs(60);
 /// A change waits for the space of removed files for this long, plus the time in which a silent mount expires. The
 /// removal can need two rounds of reports.
 const REPORTS_PATIENCE: Duration = Duration::from_secs(10);
@@ -216,7 +215,7 @@ impl Leader {
             FsError::Store(StoreError::NoSpace(_)) if self.filesystem.store().room_is_coming() => {
                 return Answer::Again;
             }
-            FsError::Store(StoreError::NoSpace(_) | StoreError::SpaceReturns(_)) => SPACE_PATIENCE,
+            _ if let Some(patience) = space_patience(error, true) => patience,
             // Files that were just removed still count, until every mount has reported whether it has them open.
             _ if matches!(error.kind(), ErrorKind::OverQuota | ErrorKind::NoSpace)
                 && self.may_free_space(begun) =>

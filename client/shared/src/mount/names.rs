@@ -54,6 +54,14 @@ impl SharedMount {
         Ok(self.attributes(&self.view().await?.filesystem, ino)?)
     }
 
+    pub(crate) async fn replica_of(&self, subject: Option<Subject<'_>>) -> Result<Arc<FileSystem>> {
+        let view = match subject {
+            Some(subject) => self.view_of(subject).await?,
+            None => self.view().await?,
+        };
+        Ok(view.filesystem)
+    }
+
     /// Runs `read` on the replica once the mount may answer reads. `read` must not change anything.
     pub async fn inspect<T>(
         &self,

@@ -23,7 +23,8 @@ const STALL_SHOWN_AFTER: Duration = Duration::from_secs(20);
 
 /// Something that a call reads and that an operation may change.
 #[derive(Debug, Clone, Copy, Hash)]
-pub(super) enum Subject<'a> {
+pub enum Subject<'a> {
+    /// A name in a directory.
     Name(Ino, &'a [u8]),
     /// The list of the names in a directory.
     Listing(Ino),

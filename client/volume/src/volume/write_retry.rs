@@ -1,16 +1,15 @@
 //! Retries writes that were refused because the local disk is full, or because the backends still hold deleted data.
 //!
-//! A refused write is repeated when space may have been freed, for as long as the push makes progress. If the push has
-//! made no progress for [`WRITER_WAIT_MAX`], or the backends have freed nothing for [`RETURN_WAIT_MAX`], the write
-//! fails.
+//! A refused write is repeated when space may have been freed, for as long as the push makes progress, and then for its
+//! [`space_patience`].
 //!
 //! Only writes wait. For any other change, the kernel locks the directory until the request is answered, so waiting
 //! would also block `ls` and `stat`.
 
-use crate::store::WRITER_WAIT_MAX;
 use futures::future::BoxFuture;
 use qsfs_fs::filesystem::FsError;
-use qsfs_fs::store_api::{Store, StoreError};
+use qsfs_fs::store_api::Store;
+use qsfs_shared::internal::space_patience;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::Semaphore;
@@ -29,17 +28,9 @@ pub struct WriteRetry {
     memory: Arc<Semaphore>,
 }
 
-/// The maximum time to wait for the backends to free the space of deleted data. They delete the data after ten seconds,
-/// and then report the free space.
-const RETURN_WAIT_MAX: Duration = Duration::from_secs(60);
-
 /// Returns how long a write that failed for lack of space may wait for space, or `None` for any other outcome.
 fn wait_for_space<T>(outcome: &Result<T, FsError>) -> Option<Duration> {
-    match outcome {
-        Err(FsError::Store(StoreError::NoSpace(_))) => Some(WRITER_WAIT_MAX),
-        Err(FsError::Store(StoreError::SpaceReturns(_))) => Some(RETURN_WAIT_MAX),
-        _ => None,
-    }
+    space_patience(outcome.as_ref().err()?, false)
 }
 
 impl WriteRetry {

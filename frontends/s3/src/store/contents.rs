@@ -7,7 +7,8 @@ use bytes::Bytes;
 use futures::{Stream, TryStreamExt, stream};
 use qsfs_fs::filesystem::{FileVersion, NewMode, PathContents};
 use qsfs_fs::namespace::Attributes;
-use qsfs_shared::{Change, FileHandle, SharedMount, WRITE_BYTES_MAX, WriteMode};
+use qsfs_shared::internal::VolumeCalls;
+use qsfs_shared::{Change, SharedMount, WRITE_BYTES_MAX};
 use s3s::S3Result;
 use std::ops::Range;
 use std::sync::Arc;
@@ -17,33 +18,33 @@ use tokio::sync::OwnedSemaphorePermit;
 const READ_BYTES: usize = 256 << 10;
 
 /// An open file, which stays even if its object is replaced. It is closed when this is dropped.
-pub(crate) struct ObjectFile {
-    mount: Arc<SharedMount>,
-    handle: Arc<FileHandle>,
+pub(crate) struct ObjectFile<V: VolumeCalls = Arc<SharedMount>> {
+    mount: V,
+    handle: Arc<V::Handle>,
     /// The attributes with which the file was found.
     found: Attributes,
 }
 
-impl Drop for ObjectFile {
+impl<V: VolumeCalls> Drop for ObjectFile<V> {
     fn drop(&mut self) {
-        let mount = Arc::clone(&self.mount);
+        let mount = self.mount.clone();
         let handle = Arc::clone(&self.handle);
         tokio::spawn(async move { mount.release(&handle).await });
     }
 }
 
 /// The bytes of an object that has no name yet.
-pub(crate) enum NewContents {
+pub(crate) enum NewContents<V: VolumeCalls = Arc<SharedMount>> {
     /// A small object, which is stored together with its name.
     Collected {
         data: Bytes,
         _room: OwnedSemaphorePermit,
     },
     /// A file without a name. The leader removes it if the request or the gateway ends early.
-    Unnamed(ObjectFile),
+    Unnamed(ObjectFile<V>),
 }
 
-impl NewContents {
+impl<V: VolumeCalls> NewContents<V> {
     pub(super) async fn finish(&self) -> S3Result<PathContents> {
         match self {
             Self::Collected { data, .. } => Ok(PathContents::Bytes(data.clone())),
@@ -52,16 +53,16 @@ impl NewContents {
     }
 }
 
-impl ObjectStore {
-    fn object_file(&self, found: Attributes, handle: FileHandle) -> ObjectFile {
+impl<V: VolumeCalls> ObjectStore<V> {
+    fn object_file(&self, found: Attributes, handle: V::Handle) -> ObjectFile<V> {
         ObjectFile {
-            mount: Arc::clone(&self.mount),
+            mount: self.mount.clone(),
             handle: Arc::new(handle),
             found,
         }
     }
 
-    pub(crate) async fn open(&self, found: Attributes) -> S3Result<ObjectFile> {
+    pub(crate) async fn open(&self, found: Attributes) -> S3Result<ObjectFile<V>> {
         let handle = self
             .mount
             .open(found.ino, libc::O_RDONLY)
@@ -71,7 +72,7 @@ impl ObjectStore {
     }
 
     /// Creates a file without a name, which inherits the group, the ACL and the quota of its future place.
-    pub(crate) async fn create_unnamed(&self, place: &ObjectPlace) -> S3Result<ObjectFile> {
+    pub(crate) async fn create_unnamed(&self, place: &ObjectPlace) -> S3Result<ObjectFile<V>> {
         for _ in 0..ATTEMPTS_MAX {
             let (directory, _) = self.nearest_directory(place).await?;
             let mode = NewMode {
@@ -93,7 +94,7 @@ impl ObjectStore {
     }
 }
 
-impl ObjectFile {
+impl<V: VolumeCalls> ObjectFile<V> {
     /// Makes compaction give way, as it does to the programs of a mount.
     fn note_request(&self) {
         if let Some(filesystem) = self.mount.filesystem() {
@@ -162,13 +163,8 @@ impl ObjectFile {
             .chunks(WRITE_BYTES_MAX)
             .zip((offset..).step_by(WRITE_BYTES_MAX))
         {
-            let mode = WriteMode {
-                offset: Some(offset),
-                clear_privileges: false,
-                is_synchronous: false,
-            };
             self.mount
-                .write(&self.handle, mode, part)
+                .write(&self.handle, offset, part)
                 .await
                 .map_err(from_volume)?;
         }

@@ -10,6 +10,7 @@ use data_encoding::{BASE64, HEXLOWER};
 use futures::TryStreamExt;
 use http::{HeaderMap, StatusCode};
 use qsfs_shared::WRITE_BYTES_MAX;
+use qsfs_shared::internal::VolumeCalls;
 use s3s::crypto::{Checksum, Md5};
 use s3s::dto::StreamingBlob;
 use s3s::{Body, S3Error, S3Request, S3Result, StdError, TrailingHeaders, s3_error};
@@ -123,9 +124,9 @@ impl UploadBody {
     }
 }
 
-impl ObjectStore {
+impl<V: VolumeCalls> ObjectStore<V> {
     /// Writes a body to a file. Each write costs a journal record, so chunks are joined while there is memory for that.
-    async fn write_body(&self, body: &mut UploadBody, file: &ObjectFile) -> S3Result {
+    async fn write_body(&self, body: &mut UploadBody, file: &ObjectFile<V>) -> S3Result {
         // Half of the room is left to small objects, which gain more from it.
         let is_plenty = self.room.available_permits() > COLLECTED_BYTES_MAX / 2;
         let room = is_plenty
@@ -154,7 +155,7 @@ impl ObjectStore {
         body: Option<StreamingBlob>,
         request: &S3Request<T>,
         kind: Option<ChecksumKind>,
-    ) -> S3Result<(NewContents, ObjectMetadata)> {
+    ) -> S3Result<(NewContents<V>, ObjectMetadata)> {
         let mut body = UploadBody::new(body, &request.headers, kind)?;
         let small = body
             .announced_bytes

@@ -16,6 +16,7 @@ use futures::{StreamExt, TryStreamExt, stream};
 use qsfs_fs::filesystem::{ExpectedFile, PathContents, PathTarget, PutPath, RemovePath};
 use qsfs_fs::namespace::{Attributes, Ino, NamespaceEntry, Time};
 use qsfs_shared::Change;
+use qsfs_shared::internal::{Subject, VolumeCalls};
 use s3s::{S3Error, S3Result, s3_error};
 use serde::{Deserialize, Serialize};
 use std::time::{Duration, SystemTime};
@@ -84,13 +85,15 @@ impl UploadDirectory {
     }
 }
 
-impl ObjectStore {
+impl<V: VolumeCalls> ObjectStore<V> {
     pub(crate) async fn entries(&self, directory: Ino) -> S3Result<Vec<NamespaceEntry>> {
-        let entries = self.mount.list(directory, |filesystem| {
-            Ok(filesystem
-                .namespace()
-                .entries_by_name(directory, b"", usize::MAX)?)
-        });
+        let entries = self
+            .mount
+            .look_at(Some(Subject::Listing(directory)), |filesystem| {
+                Ok(filesystem
+                    .namespace()
+                    .entries_by_name(directory, b"", usize::MAX)?)
+            });
         entries.await.map_err(from_volume)
     }
 
@@ -199,7 +202,7 @@ impl ObjectStore {
     pub(crate) async fn put_part(
         &self,
         place: &ObjectPlace,
-        contents: &NewContents,
+        contents: &NewContents<V>,
         part: &mut ObjectMetadata,
     ) -> S3Result {
         self.put(

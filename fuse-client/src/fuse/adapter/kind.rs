@@ -127,7 +127,11 @@ pub(super) trait MountKind: Sized + Send + Sync + 'static {
     ) -> impl Future<Output = Outcome<(Attributes, Opened)>> + Send;
 
     /// Returns the open file for which the kernel has this handle.
-    fn handle(&self, handle: FileHandle) -> Outcome<Arc<<Self::Calls as VolumeCalls>::Handle>>;
+    fn opened(
+        &self,
+        file: INodeNo,
+        handle: FileHandle,
+    ) -> Outcome<Arc<<Self::Calls as VolumeCalls>::Handle>>;
 
     /// `owner` is set if a program reads, and not the kernel for its cache.
     fn read(

@@ -137,6 +137,11 @@ impl Shared {
         (fuser::FileHandle(number), FopenFlags::FOPEN_DIRECT_IO)
     }
 
+    fn handle(&self, handle: fuser::FileHandle) -> Outcome<Arc<FileHandle>> {
+        let found = self.handles.lock().get(&handle.0).cloned();
+        found.ok_or(SharedError::Refused(libc::EBADF))
+    }
+
     /// The attributes of the root need no read lease, so that `qsfs status` and `umount` work on a mount that is cut
     /// off.
     fn root_attributes(&self) -> Option<Attributes> {
@@ -277,9 +282,8 @@ impl MountKind for Shared {
         Ok((file, self.add_handle(handle)))
     }
 
-    fn handle(&self, handle: fuser::FileHandle) -> Outcome<Arc<FileHandle>> {
-        let found = self.handles.lock().get(&handle.0).cloned();
-        found.ok_or(SharedError::Refused(libc::EBADF))
+    fn opened(&self, _file: INodeNo, handle: fuser::FileHandle) -> Outcome<Arc<FileHandle>> {
+        self.handle(handle)
     }
 
     fn read(

@@ -30,7 +30,7 @@ use fuser::{
 use qsfs_fs::filesystem::{Caller, FileSystem, FsError, NewMode, Seek};
 use qsfs_fs::namespace::{Attributes, Ino, Time};
 use qsfs_shared::SharedError;
-use qsfs_volume::WriteRetry;
+use qsfs_volume::internal::{UnsharedCalls, UnsharedFile};
 use std::cell::RefCell;
 use std::ffi::OsStr;
 use std::io;
@@ -62,7 +62,7 @@ pub(in crate::fuse) struct Unshared {
     pub(in crate::fuse) remote_reads: Arc<RemoteReads>,
     syncer: Syncer,
     hole_seeker: HoleSeeker,
-    write_retry: WriteRetry,
+    calls: UnsharedCalls,
 }
 
 impl Unshared {
@@ -77,13 +77,20 @@ impl Unshared {
             ttl: if exclusive { WRITER_TTL } else { FOLLOWER_TTL },
             syncer: Syncer::default(),
             hole_seeker: HoleSeeker::start(Arc::clone(&filesystem), Arc::clone(&parts.notifier))?,
-            write_retry: WriteRetry::new(Arc::clone(filesystem.store())),
+            calls: UnsharedCalls::new(Arc::clone(&filesystem)),
             remote_reads: Arc::default(),
             filesystem,
             parts,
             flags,
             more_flags,
         })
+    }
+
+    fn open_file(&self, file: INodeNo, handle: FileHandle) -> UnsharedFile {
+        UnsharedFile {
+            ino: ino(file),
+            write_period: Some(handles::write_period(self.effective_handle(handle))),
+        }
     }
 
     /// Returns the handler of the kernel's requests for this mount.
@@ -93,11 +100,11 @@ impl Unshared {
 }
 
 impl MountKind for Unshared {
-    type Calls = Arc<FileSystem>;
+    type Calls = UnsharedCalls;
     const WAIT: WaitKind = WaitKind::Sync;
 
-    fn calls(&self) -> &Arc<FileSystem> {
-        &self.filesystem
+    fn calls(&self) -> &UnsharedCalls {
+        &self.calls
     }
 
     fn negotiate(&self, config: &mut KernelConfig) -> io::Result<KernelChecks> {
@@ -234,8 +241,8 @@ impl MountKind for Unshared {
         ))
     }
 
-    fn handle(&self, handle: FileHandle) -> Outcome<Arc<u64>> {
-        Ok(handles::write_period(self.effective_handle(handle)).into())
+    fn opened(&self, file: INodeNo, handle: FileHandle) -> Outcome<Arc<UnsharedFile>> {
+        Ok(self.open_file(file, handle).into())
     }
 
     fn read(
@@ -308,7 +315,7 @@ impl MountKind for Unshared {
             offset,
         } = at;
         let write = WriteRequest {
-            write_period: handles::write_period(self.effective_handle(handle)),
+            opened: self.open_file(file, handle),
             _timer: timer,
             gate: Arc::clone(&self.parts.workers.gate),
             filesystem: Arc::clone(&self.filesystem),

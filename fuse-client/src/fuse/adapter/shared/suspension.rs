@@ -3,7 +3,6 @@
 use super::Shared;
 use super::directories::{Directories, SavedNode};
 use super::locks::{AskedLock, answer_inherited};
-use crate::fuse::adapter::kind::MountKind;
 use crate::fuse::invalidator::outdate_mappings;
 use crate::replace::InheritedMount;
 use fuser::Errno;

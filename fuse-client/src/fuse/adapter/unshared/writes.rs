@@ -3,15 +3,15 @@
 
 use super::Unshared;
 use super::answers::forget_attributes;
-use crate::fuse::convert::{answer, ino};
+use crate::fuse::convert::answer;
 use crate::fuse::gate::RequestGate;
 use crate::fuse::signals::WaitKind;
 use crate::fuse::waits::Wait;
 use fuser::{Errno, INodeNo, Notifier, ReplyWrite, Request};
 use qsfs_fs::filesystem::{Caller, FileSystem, FsError};
-use qsfs_fs::namespace::Time;
 use qsfs_metrics::HistogramTimer;
 use qsfs_volume::WriteRetry;
+use qsfs_volume::internal::UnsharedFile;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::runtime::Handle;
@@ -57,7 +57,7 @@ impl Unshared {
         reply: ReplyWrite,
     ) {
         let wait = self.begin_waiting(request, &write);
-        let retry = self.write_retry.clone();
+        let retry = self.calls.write_retry.clone();
         let write = Arc::new(write);
         let bytes = data.len();
         let again = Arc::clone(&write);
@@ -101,8 +101,7 @@ pub(super) struct WriteRequest {
     pub(super) is_writeback: bool,
     pub(super) file: INodeNo,
     pub(super) offset: u64,
-    /// The write period in which the file was opened.
-    pub(super) write_period: u64,
+    pub(super) opened: UnsharedFile,
     pub(super) clear_privileges: bool,
     pub(super) caller: Caller,
     pub(super) _timer: HistogramTimer,
@@ -110,17 +109,11 @@ pub(super) struct WriteRequest {
 
 impl WriteRequest {
     fn write(&self, data: &[u8]) -> Result<bool, FsError> {
-        // Each attempt checks the write period again and uses the current time, because a write may wait for minutes.
-        self.filesystem.check_period(self.write_period)?;
-        self.filesystem.write(
-            ino(self.file),
-            self.offset,
-            data,
+        self.opened.try_write(
+            &self.filesystem,
+            (self.offset, data),
             self.clear_privileges,
-            Caller {
-                now: Time::now(),
-                ..self.caller
-            },
+            self.caller,
         )
     }
 
