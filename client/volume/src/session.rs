@@ -64,9 +64,11 @@ use crate::store::{LocalStore, StoreEvents, StoreSettings};
 use crate::tail::TailOptions;
 use crate::volume_store::VolumeStore;
 use event_loop::EventLoop;
-use follower::{Follower, FollowerAge, FollowerReplica};
+use failover::Succession;
+use follower::Following;
 use mount::Mount;
 use parking_lot::Mutex;
+use plan::SessionTerms;
 pub(crate) use plan::{SessionPlan, Start};
 use qsfs_disk::media::Media;
 use qsfs_fs::filesystem::{Caller, FileSystem};
@@ -78,7 +80,7 @@ use qsfs_zstor::key::VolumeKey;
 use rollback::RollbackWatch;
 pub use snapshots::snapshot_error;
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 use stranded::StrandedReporter;
@@ -140,29 +142,13 @@ pub struct Session {
     mount: Arc<Mount>,
     stranded: Arc<StrandedReporter>,
     volume: Volume,
-    client: ClientId,
-    /// The id under which this session holds the lease, or would hold it.
-    holder_id: ClientId,
     client_file: Arc<Mutex<ClientFile>>,
-    options: TailOptions,
-    /// Whether the session was asked never to write.
-    read_only: bool,
-    /// The user who becomes the owner of the root directory, if this session creates that directory.
-    founder: Caller,
-    follower: Arc<tokio::sync::Mutex<Follower>>,
-    replica: Arc<FollowerReplica>,
-    /// Whether the former writer had released the lease that this session has last acquired.
-    was_handed_over: AtomicBool,
-    /// Whether a standby has accepted a handover, for which the backlog is being pushed.
-    is_handing_over: AtomicBool,
-    /// Whether the session, as the writer, answers changes only when they are in the tail.
-    answers_from_tail: bool,
+    terms: SessionTerms,
+    following: Following,
+    succession: Succession,
     /// The shared mount that runs on this session, if any.
     pub(crate) shared: OnceLock<Weak<SharedMount>>,
     rollbacks: Arc<RollbackWatch>,
-    age: watch::Sender<FollowerAge>,
-    /// Why the last takeover failed. This is cleared when the volume has a writer again.
-    takeover_failure: Mutex<Option<String>>,
     views: watch::Sender<VolumeView>,
     event_loop: Mutex<Option<SessionTask<StoreEvents>>>,
     /// Cancelling this token ends the background tasks, such as the one that polls the volume from metad.

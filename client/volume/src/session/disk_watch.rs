@@ -203,7 +203,7 @@ impl Session {
         let giving_way = GivingWay {
             mount: Arc::clone(&self.mount),
             context: self.context.clone(),
-            holder_id: self.holder_id,
+            holder_id: self.terms.holder_id,
             views: self.views.subscribe(),
         };
         let watching =

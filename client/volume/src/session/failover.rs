@@ -10,8 +10,9 @@ use super::view::VolumeView;
 use crate::error::MountError;
 use crate::kit::RecoveryKit;
 use crate::lease::{self, HeldLease};
+use parking_lot::Mutex;
 use qsfs_proto::api::{Mutation, Volume};
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 use tokio::task::block_in_place;
 use tokio_util::sync::CancellationToken;
@@ -23,6 +24,35 @@ const ASK_AFTER: Duration = Duration::from_secs(5);
 const ASK_LAST_AFTER: Duration = Duration::from_secs(25);
 /// The pause after a failed takeover, which gives other standbys a chance to take over.
 const RETRY_PAUSE: Duration = Duration::from_secs(5);
+
+/// How the volume has last passed to this session, or is passing from it.
+#[derive(Default)]
+pub(super) struct Succession {
+    was_handed_over: AtomicBool,
+    is_handing_over: AtomicBool,
+    takeover_failure: Mutex<Option<String>>,
+}
+
+impl Succession {
+    /// Whether the former writer had released the lease that this session has last acquired.
+    pub(super) fn was_handed_over(&self) -> bool {
+        self.was_handed_over.load(Ordering::Acquire)
+    }
+
+    /// Notes that a standby has accepted a handover, for which the backlog is pushed now.
+    pub(super) fn begin_handover(&self) {
+        self.is_handing_over.store(true, Ordering::Release);
+    }
+
+    pub(super) fn is_handing_over(&self) -> bool {
+        self.is_handing_over.load(Ordering::Acquire)
+    }
+
+    /// Returns why the last takeover has failed, unless the volume has a writer again.
+    pub(super) fn takeover_failure(&self) -> Option<String> {
+        self.takeover_failure.lock().clone()
+    }
+}
 
 impl Session {
     /// Takes the volume over or hands it over whenever either is due, until `cancelled` fires or the session is fenced.
@@ -45,9 +75,9 @@ impl Session {
                 lease_changed_at = Instant::now();
                 if last_lease
                     .as_ref()
-                    .is_some_and(|lease| lease.client != self.holder_id)
+                    .is_some_and(|lease| lease.client != self.terms.holder_id)
                 {
-                    *self.takeover_failure.lock() = None;
+                    *self.succession.takeover_failure.lock() = None;
                 }
             }
             if view.asked < not_before {
@@ -63,7 +93,9 @@ impl Session {
                 Some(Duty::EndRequest) => self.end_request().await,
                 Some(Duty::HandOver) => {
                     let outcome = self.hand_over(&view, &write_back, cancelled).await;
-                    self.is_handing_over.store(false, Ordering::Release);
+                    self.succession
+                        .is_handing_over
+                        .store(false, Ordering::Release);
                     self.report_handover(&view, outcome).await;
                     not_before = Instant::now();
                     lease_changed_at = Instant::now();
@@ -86,7 +118,8 @@ impl Session {
                         tracing::warn!(%error, "this mount cannot change its role yet; it tries again");
                         not_before += RETRY_PAUSE;
                     }
-                    *self.takeover_failure.lock() = failure.map(|error| error.to_string());
+                    *self.succession.takeover_failure.lock() =
+                        failure.map(|error| error.to_string());
                 }
             }
         }
@@ -94,8 +127,8 @@ impl Session {
 
     fn writer_facts(&self, view: &VolumeView, lease_changed_at: Instant) -> WriterFacts {
         let successor = view.successor();
-        let is_free =
-            view.volume.lease.is_none() && successor.is_none_or(|client| client == self.holder_id);
+        let is_free = view.volume.lease.is_none()
+            && successor.is_none_or(|client| client == self.terms.holder_id);
         WriterFacts {
             handover_requested: successor.is_some() && view.volume.epoch == self.epoch(),
             request_is_settled: view
@@ -175,7 +208,7 @@ impl Session {
         let acquired = lease::acquire_with_key(
             cluster.as_ref(),
             self.volume.id,
-            self.holder_id,
+            self.terms.holder_id,
             false,
             &key,
         )
@@ -187,7 +220,8 @@ impl Session {
         // died. Only a lease that was not renewed for its whole lifetime can have expired.
         let was_handed_over = view.volume.lease.is_none()
             || (view.successor().is_some() && lease_changed_at.elapsed() < lease.ttl);
-        self.was_handed_over
+        self.succession
+            .was_handed_over
             .store(was_handed_over, Ordering::Release);
         let lease = self.hold(lease, view).await?;
         let prepared = async {
@@ -224,7 +258,7 @@ impl Session {
         // Wait until the attributes in the kernel's cache have expired. Otherwise an append could use a file size from
         // before the takeover. On shared mounts, the leader chooses the offset of an append.
         if !self.filesystem.is_shared() {
-            let changed_at = self.follower.lock().await.changed_at;
+            let changed_at = self.following.follower.lock().await.changed_at;
             let expired_at = changed_at + FOLLOWER_CACHE_MAX + FOLLOWER_CACHE_MAX / 10;
             tokio::time::sleep_until(expired_at.into()).await;
         }
@@ -285,6 +319,7 @@ impl Session {
         } else {
             // If the follower is locked now, skip this check. The takeover repeats it later.
             return self
+                .following
                 .follower
                 .try_lock()
                 .map_or(Ok(()), |follower| follower.check());

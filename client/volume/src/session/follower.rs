@@ -55,6 +55,30 @@ pub(super) struct FollowerReplica {
     pub(super) deferred: Arc<DeferredCheckpoint>,
 }
 
+/// The part of a session that follows another writer. It rests while the session writes.
+pub(super) struct Following {
+    pub(super) follower: Arc<tokio::sync::Mutex<Follower>>,
+    pub(super) replica: Arc<FollowerReplica>,
+    pub(super) age: watch::Sender<FollowerAge>,
+}
+
+impl Following {
+    pub(super) fn new(
+        follower: Follower,
+        replica: Arc<FollowerReplica>,
+        current_at: Instant,
+    ) -> Self {
+        Self {
+            follower: Arc::new(follower.into()),
+            replica,
+            age: watch::Sender::new(FollowerAge {
+                current_at,
+                problem: String::new(),
+            }),
+        }
+    }
+}
+
 impl FollowerReplica {
     /// The namespace must be at the head.
     pub(super) fn new(context: &TransferContext, namespace: &Arc<Namespace>) -> Arc<Self> {

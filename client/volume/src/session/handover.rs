@@ -17,7 +17,6 @@ use crate::push::SettleError;
 use qsfs_proto::api::{FollowerReport, MetadError};
 use qsfs_proto::clock::millis;
 use qsfs_proto::round_trip::allowance_for;
-use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 use tokio::task::block_in_place;
 use tokio_util::sync::CancellationToken;
@@ -72,7 +71,7 @@ impl Session {
             accepted.unwrap_or(Err(HandoverError::MountEnds))
         };
         accepted().await?;
-        self.is_handing_over.store(true, Ordering::Release);
+        self.succession.begin_handover();
         for _ in 0..EARLY_PUSHES_MAX {
             let begun = Instant::now();
             self.push_for_handover(EARLY_STALL_MAX, cancelled).await?;
@@ -127,7 +126,10 @@ impl Session {
         if self.lease().is_some() || self.context.cluster.retained_state().is_some() {
             return None;
         }
-        let (age, view) = (self.age.borrow().clone(), self.views.borrow().clone());
+        let (age, view) = (
+            self.following.age.borrow().clone(),
+            self.views.borrow().clone(),
+        );
         let obstacle = || {
             let outdated = self
                 .check_standby(&view)
@@ -135,17 +137,17 @@ impl Session {
                 .map(|error| error.to_string());
             outdated
                 .or_else(|| self.mount.disk.problem_of_standby())
-                .or_else(|| self.takeover_failure.lock().clone())
+                .or_else(|| self.succession.takeover_failure())
         };
         let problem = (self.mount.gap.clone())
-            .or_else(|| self.options.standby.then(obstacle)?)
+            .or_else(|| self.terms.tail.standby.then(obstacle)?)
             .unwrap_or(age.problem);
-        let is_asked = self.options.standby && view.successor() == Some(self.holder_id);
+        let is_asked = self.terms.tail.standby && view.successor() == Some(self.terms.holder_id);
         Some(FollowerReport {
             volume_id: self.volume.id.to_string(),
-            client: self.holder_id.to_string(),
+            client: self.terms.holder_id.to_string(),
             holder: lease::holder(),
-            standby: self.options.standby,
+            standby: self.terms.tail.standby,
             age_ms: millis(age.current_at.elapsed()),
             accepts_handover: Some(is_asked && problem.is_empty()),
             problem,

@@ -69,11 +69,11 @@ impl Session {
     /// Returns a message for users if the session has begun offline and has not joined the cluster.
     pub(super) fn offline_problem(&self) -> Option<String> {
         let is_offline = self.mount.role.get().is_offline();
-        is_offline.then(|| self.age.borrow().problem.clone())
+        is_offline.then(|| self.following.age.borrow().problem.clone())
     }
 
     fn set_problem(&self, problem: String) {
-        self.age.send_modify(|age| age.problem = problem);
+        self.following.age.send_modify(|age| age.problem = problem);
     }
 
     /// Takes the role that a normal start would take now. After an error, the session is still offline.
@@ -102,10 +102,10 @@ impl Session {
         self.compare(view).await?;
         let cluster = self.context.cluster.as_ref();
         let key = self.context.key.lock().clone();
-        let lease = match self.read_only {
+        let lease = match self.terms.read_only {
             true => None,
             false => lease::if_free(
-                lease::acquire_at_start(cluster, self.volume.id, self.holder_id, &key).await,
+                lease::acquire_at_start(cluster, self.volume.id, self.terms.holder_id, &key).await,
             )?,
         };
         let Some(lease) = lease else {
@@ -127,7 +127,7 @@ impl Session {
 
     /// Whether the session was asked to write, and has changes that are not pushed.
     pub(super) fn holds_unpushed_changes(&self) -> bool {
-        !self.read_only && self.local().unpushed_bytes() > 0
+        !self.terms.read_only && self.local().unpushed_bytes() > 0
     }
 
     /// Repeats the comparison under the lease, because another client may have written just before it was acquired.
@@ -183,7 +183,11 @@ impl Session {
             return Err(ReconnectError::Mismatch);
         }
         block_in_place(|| drop_released(store, volume.head.recover_from.min(head), &by_id));
-        self.follower.lock().await.resume_at(head, began_anew);
+        self.following
+            .follower
+            .lock()
+            .await
+            .resume_at(head, began_anew);
         Ok(())
     }
 
@@ -197,7 +201,7 @@ impl Session {
         let store = self.local();
         let local = LocalHistory::read(store.media(), store.dir())?;
         let epoch = self.client_file.lock().epoch();
-        Ok(has_other_writer(self.client, epoch, view, records)
+        Ok(has_other_writer(self.terms.client, epoch, view, records)
             || has_forked(&local, view.volume.head, records, began_anew))
     }
 

@@ -1,6 +1,7 @@
 //! Says what kind of session is wanted, and builds it.
 
-use super::follower::{Follower, FollowerAge, FollowerReplica};
+use super::failover::Succession;
+use super::follower::{Follower, FollowerReplica, Following};
 use super::inputs::MountInputs;
 use super::mount::{Mount, report_gap};
 use super::renewal::KeptLease;
@@ -23,7 +24,7 @@ use crate::store::{LocalStore, StoreEvents};
 use crate::tail::TailOptions;
 use crate::volume_store::VolumeStore;
 use parking_lot::Mutex;
-use qsfs_fs::filesystem::{FileSystem, FileSystemOptions, FsError};
+use qsfs_fs::filesystem::{Caller, FileSystem, FileSystemOptions, FsError};
 use qsfs_fs::namespace::Namespace;
 use qsfs_fs::store_api::Store;
 use qsfs_proto::api::{Volume, shared_holder_id};
@@ -49,6 +50,20 @@ pub(crate) enum Start<'a> {
     Offline(&'a str),
     /// In the role and with the open files of this session.
     After(&'a SuspendedSession),
+}
+
+/// The part of a plan that holds for as long as the session.
+pub(super) struct SessionTerms {
+    pub(super) client: ClientId,
+    /// The id under which the session holds the lease, or would hold it.
+    pub(super) holder_id: ClientId,
+    pub(super) tail: TailOptions,
+    /// Whether the session was asked never to write.
+    pub(super) read_only: bool,
+    /// The user who becomes the owner of the root directory, if the session creates that directory.
+    pub(super) founder: Caller,
+    /// Whether the session, as the writer, answers changes only when they are in the tail.
+    pub(super) answers_from_tail: bool,
 }
 
 /// Everything that decides how a session begins.
@@ -238,24 +253,19 @@ impl SessionPlan<'_> {
             fetcher,
             mount,
             volume,
-            client: parts.client,
-            holder_id: self.holder_id(),
             client_file: Arc::new(parts.client_file.clone().into()),
-            options,
-            read_only: parts.read_only,
-            founder: parts.founder,
-            follower: Arc::new(follower.into()),
-            replica,
-            was_handed_over: AtomicBool::default(),
-            is_handing_over: AtomicBool::default(),
-            answers_from_tail: self.sharing.is_some_and(|sharing| !sharing.leader_async),
+            terms: SessionTerms {
+                client: parts.client,
+                holder_id: self.holder_id(),
+                tail: options,
+                read_only: parts.read_only,
+                founder: parts.founder,
+                answers_from_tail: self.sharing.is_some_and(|sharing| !sharing.leader_async),
+            },
+            following: Following::new(follower, replica, view.asked),
+            succession: Succession::default(),
             shared: OnceLock::new(),
             rollbacks,
-            age: watch::Sender::new(FollowerAge {
-                current_at: view.asked,
-                problem: String::new(),
-            }),
-            takeover_failure: Mutex::default(),
             views: watch::Sender::new(view),
             event_loop: Mutex::default(),
             tasks: CancellationToken::new(),
@@ -318,7 +328,7 @@ impl Session {
         self.watch_volume(is_snapshot);
         self.watch_retention();
         self.fetch_deferred_checkpoints();
-        if !self.read_only {
+        if !self.terms.read_only {
             self.watch_disk();
         }
         let reporting = Arc::clone(&self.stranded).run();
@@ -340,7 +350,7 @@ impl Session {
     ) -> Result<(), MountError> {
         let has_gap = self.mount.gap.is_some();
         let Some(kept) = kept else {
-            let mut age = self.age.subscribe();
+            let mut age = self.following.age.subscribe();
             self.change_role(RoleEvent::NoLease, view).await?;
             if !has_gap {
                 let _ = tokio::time::timeout(FIRST_LOOK_MAX, age.changed()).await;

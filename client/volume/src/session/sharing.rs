@@ -13,7 +13,6 @@ use qsfs_shared::{DatafileState, Leadership, SharedMount};
 use qsfs_zstor::id::{ClientId, DatafileId};
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::sync::watch;
 
@@ -28,7 +27,7 @@ impl Session {
     }
 
     pub(crate) const fn holder_id(&self) -> ClientId {
-        self.holder_id
+        self.terms.holder_id
     }
 
     /// Fails if the volume cannot be shared now.
@@ -66,7 +65,7 @@ impl Session {
     pub(crate) async fn publish_leadership(&self, published: &watch::Sender<Leadership>) {
         let mut views = self.views.subscribe();
         let mut roles = self.mount.role.changes.subscribe();
-        let mut checked = self.replica.checked_epoch.subscribe();
+        let mut checked = self.following.replica.checked_epoch.subscribe();
         loop {
             let leadership = self.leadership();
             published
@@ -94,10 +93,11 @@ impl Session {
             return Leadership::Here {
                 epoch: lease.epoch.get(),
                 ttl: lease.ttl,
-                was_handed_over: self.was_handed_over.load(Ordering::Acquire),
+                was_handed_over: self.succession.was_handed_over(),
             };
         }
         if let Some(Err(error)) = self
+            .following
             .replica
             .receiver
             .try_lock()
@@ -110,12 +110,12 @@ impl Session {
         match volume
             .lease
             .as_ref()
-            .filter(|lease| follows && lease.client != self.holder_id)
+            .filter(|lease| follows && lease.client != self.terms.holder_id)
         {
             Some(lease) if !is_shared_holder(lease.client) => {
                 Leadership::Unshared(lease.holder.clone())
             }
-            Some(_) if *self.replica.checked_epoch.borrow() == volume.epoch => {
+            Some(_) if *self.following.replica.checked_epoch.borrow() == volume.epoch => {
                 Leadership::Elsewhere(volume.epoch)
             }
             _ => Leadership::Vacant,
@@ -179,7 +179,8 @@ impl Session {
     /// See [`qsfs_shared::SharedHost::apply`].
     pub(crate) fn apply_settled(&self, sequence: u64, record: Bytes) -> bool {
         // The follower holds the lock for a whole journal, and the caller must go on answering the leader.
-        let Some(mut receiver) = self.replica.receiver.try_lock_for(APPLY_WAIT_MAX) else {
+        let Some(mut receiver) = self.following.replica.receiver.try_lock_for(APPLY_WAIT_MAX)
+        else {
             return false;
         };
         let follows = matches!(self.mount.role.get(), Role::Follower { .. });
@@ -207,7 +208,7 @@ impl Session {
         parts: &[&[u8]],
     ) -> Result<(Vec<Vec<DataExtent>>, StagedDatafiles), StoreError> {
         // Large writes wait for the next leader, because all changes pause during the last push.
-        if self.is_handing_over.load(Ordering::Acquire) {
+        if self.succession.is_handing_over() {
             return Err(StoreError::ReadOnly);
         }
         self.store

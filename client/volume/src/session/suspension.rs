@@ -18,7 +18,6 @@ use qsfs_shared::SharedError;
 use qsfs_shared::internal::SuspendedMount;
 use qsfs_zstor::id::ClientId;
 use serde::{Deserialize, Serialize};
-use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 use tokio::task::block_in_place;
 
@@ -132,7 +131,7 @@ impl Session {
         }
         // The next session of a follower needs the backends, so this session must still reach them.
         let asked = Instant::now();
-        let mut age = self.age.subscribe();
+        let mut age = self.following.age.subscribe();
         let looked = age.wait_for(|age| age.current_at >= asked || !age.problem.is_empty());
         if tokio::time::timeout(CATCH_UP_STALL_MAX, looked)
             .await
@@ -145,7 +144,7 @@ impl Session {
 
     fn check_suspension(&self) -> Result<(), SuspendError> {
         match self.mount.role.get() {
-            Role::Writer if !self.is_handing_over.load(Ordering::Acquire) => {}
+            Role::Writer if !self.succession.is_handing_over() => {}
             Role::Follower { .. } if self.is_following() => {}
             Role::Follower { .. } | Role::Outdated | Role::Halted | Role::Fenced => {
                 return Err(SuspendError::Stopped);
@@ -168,7 +167,7 @@ impl Session {
         !self.filesystem.is_exclusive()
             && self.mount.gap.is_none()
             && !self.rollbacks.is_abandoned()
-            && self.age.borrow().problem.is_empty()
+            && self.following.age.borrow().problem.is_empty()
     }
 
     /// Refuses further changes, saves the earlier ones on the local disk, and renews the lease. The front end must be

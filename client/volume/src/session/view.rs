@@ -112,7 +112,7 @@ impl Session {
             &self.context,
             &self.store,
             &self.mount,
-            self.options.fsync,
+            self.terms.tail.fsync,
         );
     }
 
@@ -123,9 +123,9 @@ impl Session {
         let store = Arc::clone(&self.store);
         let mount = Arc::clone(&self.mount);
         let views = self.views.clone();
-        let fsync = self.options.fsync;
+        let fsync = self.terms.tail.fsync;
         let fetcher = Arc::clone(&self.fetcher);
-        let age = self.age.clone();
+        let age = self.following.age.clone();
         let is_retained = context.cluster.retained_state().is_some();
         let watching = async move {
             let mut failed_polls = FailedPolls::default();

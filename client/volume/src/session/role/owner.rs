@@ -197,7 +197,7 @@ impl Session {
             RoleStep::AcceptWrites => {
                 let founder = Caller {
                     now: Time::now(),
-                    ..self.founder
+                    ..self.terms.founder
                 };
                 block_in_place(|| self.filesystem.start_writing(founder))?;
                 // Without the term, former writers only keep copies that they could delete.
@@ -230,7 +230,12 @@ impl Session {
     fn begin_term(&self) -> Result<(), FsError> {
         let former = self.filesystem.namespace().writer_term()?;
         let intact_since = self.role_state().tail_intact_since.take();
-        match WriterTerm::next(former, intact_since, self.epoch(), self.answers_from_tail) {
+        match WriterTerm::next(
+            former,
+            intact_since,
+            self.epoch(),
+            self.terms.answers_from_tail,
+        ) {
             Some(term) => self.filesystem.begin_term(term, Time::now()),
             None => Ok(()),
         }
@@ -255,9 +260,9 @@ impl Session {
         // A follower has nothing that an `fsync` could wait for.
         self.store.tail.with(|tail| tail.durable = u64::MAX);
         let following = follower::run(
-            Arc::clone(&self.follower),
+            Arc::clone(&self.following.follower),
             self.views.subscribe(),
-            self.age.clone(),
+            self.following.age.clone(),
         );
         self.role_state().following = Some(SessionTask::spawn(|cancelled| {
             cancelled.run_until_cancelled_owned(following)
@@ -275,7 +280,7 @@ impl Session {
     /// Reads the newest state of a read-only session once.
     pub async fn follow_now(&self) -> Result<(), MountError> {
         let view = VolumeView::read(self.context.cluster.as_ref(), self.volume.id).await?;
-        self.follower.lock().await.look(&view).await
+        self.following.follower.lock().await.look(&view).await
     }
 
     async fn start_pushing(&self, view: &VolumeView) -> Result<(), MountError> {
@@ -284,17 +289,18 @@ impl Session {
         let namespace = self.filesystem.namespace();
         let epoch = self.epoch();
         let has_whole_tail = std::mem::take(&mut self.role_state().has_whole_tail);
-        let may_discard = match self.options {
+        let may_discard = match self.terms.tail {
             options if options.discard_unreadable || has_whole_tail => MayDiscard::Everything,
             // Only a person may decide to lose data.
             options if options.standby => MayDiscard::Nothing,
             _ => MayDiscard::NotRequired,
         };
         let log = self
+            .following
             .follower
             .lock()
             .await
-            .take_over(view, (self.client, epoch), may_discard)
+            .take_over(view, (self.terms.client, epoch), may_discard)
             .await?;
         let is_whole = log.segments.len() == view.tail.log.segments.len();
         let since = view.tail.log.epoch.max(self.rollbacks.last_break());
@@ -319,7 +325,7 @@ impl Session {
             namespace,
             pusher.clone(),
             &self.store.tail,
-            self.options,
+            self.terms.tail,
             log,
             self.filesystem.is_shared(),
         );
@@ -335,7 +341,7 @@ impl Session {
         self.role_state().pushing = Some(tasks);
         let comparison = Comparison {
             context: context.clone(),
-            holder_id: self.holder_id,
+            holder_id: self.terms.holder_id,
             rollbacks: Arc::clone(&self.rollbacks),
             tasks: self.tasks.clone(),
             client_file: Arc::clone(&self.client_file),
@@ -374,7 +380,7 @@ impl Session {
         self.role_state().handed_over_at = head;
         let problem =
             "it has handed the volume over, and was not mounted with --standby; mount it again";
-        self.age.send_modify(|age| {
+        self.following.age.send_modify(|age| {
             age.current_at = Instant::now();
             age.problem = problem.to_owned();
         });
@@ -392,9 +398,9 @@ impl Session {
             &self.fetcher,
             self.filesystem.namespace(),
             &self.rollbacks,
-            &self.replica,
+            &self.following.replica,
             head,
         );
-        *self.follower.lock().await = follower;
+        *self.following.follower.lock().await = follower;
     }
 }

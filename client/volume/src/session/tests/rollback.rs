@@ -83,7 +83,13 @@ async fn a_follower_applies_no_journals_of_a_rollback_that_came_after_its_view()
     check_rolled_back(&writer).await;
     write(&writer, "other", b"other");
     sync(&writer).await.unwrap();
-    let looked = follower.follower.lock().await.look(&view.unwrap()).await;
+    let looked = follower
+        .following
+        .follower
+        .lock()
+        .await
+        .look(&view.unwrap())
+        .await;
     assert!(looked.unwrap_err().to_string().contains("rolled back"));
     check_files(&follower, &[("old", 1), ("new", 2)]).await;
     follower.stop().await;
