@@ -12,6 +12,7 @@ pub mod cluster;
 pub mod compaction;
 mod compat;
 pub mod control;
+mod data_ranges;
 pub mod error;
 pub mod fetch;
 #[doc(hidden)]

@@ -12,7 +12,6 @@
 pub(crate) mod file;
 mod fill;
 mod keep;
-mod ranges;
 mod set;
 #[cfg(test)]
 mod tests;
@@ -21,6 +20,7 @@ mod warm;
 
 use crate::cache::Cache;
 use crate::control::{LocalContents, PinList, PinState, PinStatus};
+use crate::data_ranges::DataRanges;
 use crate::store::usage::BLOCK_BYTES;
 use crate::volume_store::VolumeStore;
 use fill::{FillError, Filler};
@@ -30,7 +30,6 @@ use qsfs_fs::filesystem::{FileSystem, FsError};
 use qsfs_fs::namespace::{Ino, NamespaceError};
 use qsfs_proto::ErrorKind;
 use qsfs_proto::units;
-use ranges::DataRanges;
 use set::{PINS_MAX, PinSet, PinView, PinsView};
 use std::borrow::Cow;
 use std::path::{Component, Path, PathBuf};

@@ -1,19 +1,12 @@
 //! Counts the used bytes of datafiles, each byte once, however many files and snapshots share it. Pure: no I/O.
 
+use crate::data_ranges::DataRanges;
 use qsfs_zstor::id::DatafileId;
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-/// Limit on the ranges in memory, which take 32 bytes each. Ranges that touch are merged.
+/// Limit on the ranges in memory. Ranges that touch are merged.
 const RANGES_MAX: usize = 1 << 20;
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct UsedRange {
-    datafile: DatafileId,
-    of_snapshot: bool,
-    start: u64,
-    end: u64,
-}
 
 /// How many bytes of a datafile are in use.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -27,7 +20,8 @@ pub struct UsedBytes {
 /// The used byte ranges of as many datafiles as fit into memory.
 #[derive(Debug)]
 pub(super) struct UsedRanges {
-    ranges: Vec<UsedRange>,
+    of_files: DataRanges,
+    of_snapshots: DataRanges,
     first: DatafileId,
     /// The first datafile that does not fit.
     next: Option<DatafileId>,
@@ -36,71 +30,55 @@ pub(super) struct UsedRanges {
 
 impl UsedRanges {
     /// Creates an empty set that ignores the datafiles before `first`.
-    pub(super) const fn starting_at(first: DatafileId) -> Self {
+    pub(super) fn starting_at(first: DatafileId) -> Self {
         Self {
-            ranges: Vec::new(),
+            of_files: DataRanges::default(),
+            of_snapshots: DataRanges::default(),
             first,
             next: None,
             limit: RANGES_MAX,
         }
     }
 
-    pub(super) fn add(
-        &mut self,
-        datafile: DatafileId,
-        Range { start, end }: Range<u64>,
-        of_snapshot: bool,
-    ) {
+    pub(super) fn add(&mut self, datafile: DatafileId, range: Range<u64>, of_snapshot: bool) {
         if datafile < self.first || self.next.is_some_and(|next| datafile >= next) {
             return;
         }
-        self.ranges.push(UsedRange {
-            datafile,
-            of_snapshot,
-            start,
-            end,
-        });
-        if self.ranges.len() >= self.limit {
+        match of_snapshot {
+            true => self.of_snapshots.insert_exactly(datafile, range),
+            false => self.of_files.insert_exactly(datafile, range),
+        }
+        if self.range_count() >= self.limit {
             self.make_room();
         }
     }
 
-    fn make_room(&mut self) {
-        self.merge();
-        let Some(surplus) = self.ranges.get(self.limit / 4 * 3) else {
-            return;
-        };
-        // One datafile is always counted, so that every scan makes progress.
-        let next = surplus.datafile.max(self.ranges[0].datafile.next());
-        self.ranges.retain(|range| range.datafile < next);
-        self.next = Some(next);
-        self.limit = self.limit.max(self.ranges.len().div_ceil(3) * 4);
+    fn range_count(&self) -> usize {
+        self.of_files.range_count() + self.of_snapshots.range_count()
     }
 
-    fn merge(&mut self) {
-        self.ranges.sort_unstable();
-        self.ranges.dedup_by(|range, kept| {
-            let touches = (range.datafile, range.of_snapshot) == (kept.datafile, kept.of_snapshot)
-                && range.start <= kept.end;
-            if touches {
-                kept.end = kept.end.max(range.end);
-            }
-            touches
-        });
+    fn make_room(&mut self) {
+        let ranges = self.of_files.iter().chain(self.of_snapshots.iter());
+        let mut datafiles: Vec<_> = ranges.map(|(datafile, _)| datafile).collect();
+        datafiles.sort();
+        // One datafile is always counted, so that every scan makes progress.
+        let next = datafiles[self.limit / 4 * 3].max(datafiles[0].next());
+        self.of_files.truncate(next);
+        self.of_snapshots.truncate(next);
+        self.next = Some(next);
+        self.limit = self.limit.max(self.range_count().div_ceil(3) * 4);
     }
 
     /// Returns the used bytes of each datafile, and the first datafile that is left to another scan.
-    pub(super) fn finish(mut self) -> (BTreeMap<DatafileId, UsedBytes>, Option<DatafileId>) {
+    pub(super) fn finish(self) -> (BTreeMap<DatafileId, UsedBytes>, Option<DatafileId>) {
         let mut used = BTreeMap::<DatafileId, UsedBytes>::new();
-        self.merge();
-        for range in &mut self.ranges {
-            if !std::mem::take(&mut range.of_snapshot) {
-                used.entry(range.datafile).or_default().files += range.end - range.start;
-            }
+        for (datafile, range) in self.of_files.iter() {
+            let used = used.entry(datafile).or_default();
+            used.files += range.end - range.start;
+            used.all = used.files;
         }
-        self.merge();
-        for range in &self.ranges {
-            used.entry(range.datafile).or_default().all += range.end - range.start;
+        for (datafile, range) in self.of_snapshots.without(&self.of_files) {
+            used.entry(datafile).or_default().all += range.end - range.start;
         }
         (used, self.next)
     }

@@ -1,6 +1,6 @@
 //! Fetches data into the read cache, with enough requests in progress to fill the link.
 
-use super::ranges::DataRanges;
+use crate::data_ranges::DataRanges;
 use crate::volume_store::VolumeStore;
 use futures::StreamExt;
 use qsfs_fs::store_api::{DataExtent, StoreError};

@@ -5,8 +5,8 @@
 
 use super::Pins;
 use super::fill::{FillError, FillRequest};
-use super::ranges::DataRanges;
 use super::set::PinsView;
+use crate::data_ranges::DataRanges;
 use qsfs_fs::store_api::StoreError;
 use qsfs_proto::backoff::Backoff;
 use std::ops::ControlFlow;

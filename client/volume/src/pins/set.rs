@@ -4,9 +4,9 @@
 //! Only a scan finds out what has left a tree. Scans are rationed by the time that the last one took.
 
 use super::PinError;
-use super::ranges::DataRanges;
 use super::tree::{TreeData, resolve};
 use crate::control::PinState;
+use crate::data_ranges::DataRanges;
 use qsfs_fs::filesystem::FileSystem;
 use qsfs_fs::namespace::{Edits, Ino};
 use qsfs_proto::ErrorKind;

@@ -4,7 +4,7 @@
 //! Invariant: once all edits are applied, the children of every known directory are known too.
 
 use super::PinError;
-use super::ranges::DataRanges;
+use crate::data_ranges::DataRanges;
 use qsfs_fs::filesystem::{FileSystem, FsError};
 use qsfs_fs::namespace::{Attributes, Edits, FileExtent, Ino, Namespace, NamespaceError};
 use qsfs_proto::ErrorKind;

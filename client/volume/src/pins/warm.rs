@@ -1,11 +1,11 @@
 //! `qsfs cache warm`: fetches a tree once. It keeps no state, because a second run finds what the first one fetched.
 
 use super::fill::{FillError, FillRequest};
-use super::ranges::DataRanges;
 use super::set::check_fit;
 use super::tree::TreeData;
 use super::{PinError, Pins, tree_root};
 use crate::control::{LocalContents, Progress, Warmed};
+use crate::data_ranges::DataRanges;
 use crate::store::usage::BLOCK_BYTES;
 use parking_lot::Mutex;
 use qsfs_fs::store_api::StoreError;

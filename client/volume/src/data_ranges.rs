@@ -13,7 +13,7 @@ const FIRST_GAP_BYTES: u64 = 4 << 10;
 
 /// Ranges that neither overlap nor touch.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct DataRanges {
+pub(crate) struct DataRanges {
     /// The end of each range, by its datafile and start.
     ends: BTreeMap<(DatafileId, u64), u64>,
     bytes: u64,
@@ -32,37 +32,50 @@ impl FromIterator<(DatafileId, Range<u64>)> for DataRanges {
 }
 
 impl DataRanges {
-    pub(super) const fn bytes(&self) -> u64 {
+    pub(crate) const fn bytes(&self) -> u64 {
         self.bytes
     }
 
+    pub(crate) fn range_count(&self) -> usize {
+        self.ends.len()
+    }
+
+    /// Drops this datafile and all later ones.
+    pub(crate) fn truncate(&mut self, datafile: DatafileId) {
+        let dropped = self.ends.split_off(&(datafile, 0));
+        self.bytes -= dropped
+            .iter()
+            .map(|((_, start), end)| end - start)
+            .sum::<u64>();
+    }
+
     /// Returns the ranges in the order of their datafiles and offsets.
-    pub(super) fn iter(&self) -> impl Iterator<Item = (DatafileId, Range<u64>)> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (DatafileId, Range<u64>)> {
         let ranges = self.ends.iter();
         ranges.map(|(&(datafile, start), &end)| (datafile, start..end))
     }
 
     /// Returns the blocks that the ranges touch.
-    pub(super) fn in_blocks(&self, block_bytes: u64) -> Self {
+    pub(crate) fn in_blocks(&self, block_bytes: u64) -> Self {
         let ranges = self.iter();
         ranges
             .map(|(datafile, range)| (datafile, whole_blocks(&range, block_bytes)))
             .collect()
     }
 
-    pub(super) fn insert(&mut self, datafile: DatafileId, range: Range<u64>) {
-        self.merge(datafile, range);
+    pub(crate) fn insert(&mut self, datafile: DatafileId, range: Range<u64>) {
+        self.insert_exactly(datafile, range);
         self.limit_ranges(RANGES_MAX);
     }
 
-    pub(super) fn insert_all(&mut self, other: &Self) {
+    pub(crate) fn insert_all(&mut self, other: &Self) {
         for (datafile, range) in other.iter() {
             self.insert(datafile, range);
         }
     }
 
     /// Inserts the bytes of `other` in their order, until this set has `bytes_max`. Returns whether all of them fit.
-    pub(super) fn insert_up_to(&mut self, other: &Self, bytes_max: u64) -> bool {
+    pub(crate) fn insert_up_to(&mut self, other: &Self, bytes_max: u64) -> bool {
         for (datafile, range) in other.iter() {
             let mut start = range.start;
             loop {
@@ -81,7 +94,7 @@ impl DataRanges {
     }
 
     /// Returns the ranges of this set without the bytes of `other`.
-    pub(super) fn without<'a>(
+    pub(crate) fn without<'a>(
         &'a self,
         other: &'a Self,
     ) -> impl Iterator<Item = (DatafileId, Range<u64>)> {
@@ -109,7 +122,7 @@ impl DataRanges {
             .map_or(offset, |(_, &end)| end.max(offset))
     }
 
-    pub(super) fn by_datafile(&self) -> BTreeMap<DatafileId, Vec<Range<u64>>> {
+    pub(crate) fn by_datafile(&self) -> BTreeMap<DatafileId, Vec<Range<u64>>> {
         let mut grouped = BTreeMap::<_, Vec<_>>::new();
         for (datafile, range) in self.iter() {
             grouped.entry(datafile).or_default().push(range);
@@ -117,7 +130,8 @@ impl DataRanges {
         grouped
     }
 
-    fn merge(&mut self, datafile: DatafileId, mut range: Range<u64>) {
+    /// Inserts without a limit on the number of ranges.
+    pub(crate) fn insert_exactly(&mut self, datafile: DatafileId, mut range: Range<u64>) {
         if range.is_empty() {
             return;
         }
@@ -139,7 +153,7 @@ impl DataRanges {
             self.gap_bytes = self.gap_bytes.saturating_mul(2).max(FIRST_GAP_BYTES);
             self.bytes = 0;
             for ((datafile, start), end) in std::mem::take(&mut self.ends) {
-                self.merge(datafile, start..end);
+                self.insert_exactly(datafile, start..end);
             }
         }
     }
