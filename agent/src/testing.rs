@@ -1,4 +1,4 @@
-//! A cluster in memory for tests: a fake metad, and backends whose values can be damaged.
+//! A cluster in memory for tests: the fake metad with sessions and faults, and backends whose values can be damaged.
 #![expect(clippy::unwrap_used, reason = "tests")]
 
 use crate::backends::store::{
@@ -8,10 +8,12 @@ use crate::metad::{MetadApi, MetadSession, ShardSwap};
 use async_trait::async_trait;
 use bytes::Bytes;
 use parking_lot::Mutex;
+use qsfs_metad_state::internal::FakeMetad;
 use qsfs_proto::api::{
-    AgentOrder, AgentReport, Backend, BackendAddress, Intent, MetadError, RebuildJob, ShardReport,
-    Verdict,
+    AgentOrder, AgentReport, Backend, BackendAddress, Intent, MetadError, Mutation, RebuildJob,
+    ShardReport, Verdict,
 };
+use qsfs_wait::until;
 use qsfs_zstor::codec::{ShardHashes, Stripe, StripeEncoder};
 use qsfs_zstor::id::{AgentId, BackendId, DatafileId, Epoch, Salt, ShardHash, Stream, VolumeId};
 use qsfs_zstor::key::ObjectIds;
@@ -19,19 +21,7 @@ use qsfs_zstor::policy::Geometry;
 use qsfs_zstor::record::{EncodingRecord, Shard, ShardState};
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
 use tokio::sync::mpsc;
-
-/// Waits for a condition, with a deadline.
-pub(crate) async fn eventually<T>(what: &str, mut condition: impl FnMut() -> Option<T>) -> T {
-    for _ in 0..3_000 {
-        if let Some(value) = condition() {
-            return value;
-        }
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
-    panic!("did not happen in time: {what}");
-}
 
 /// A backend in memory.
 #[derive(Default)]
@@ -127,11 +117,36 @@ impl BackendStore for MemStore {
     }
 }
 
-/// A fake metad in memory.
+const VOLUME: VolumeId = VolumeId::from_bytes([1; 16]);
+
+/// A backend with an agent of its own. It is lost if its location is a capital letter.
+fn backend((id, location): (u64, char)) -> Backend {
+    Backend {
+        id: BackendId(id),
+        agent: AgentId(id),
+        location: location.to_lowercase().to_string().parse().unwrap(),
+        node: format!("n{id}").parse().unwrap(),
+        address: BackendAddress {
+            endpoint: String::new(),
+            namespace: id.to_string(),
+            password: None,
+            tls: false,
+        },
+        capacity_bytes: 1 << 30,
+        verdict: if location.is_uppercase() {
+            Verdict::Lost
+        } else {
+            Verdict::Up
+        },
+        verdict_since_ms: 0,
+        intent: Intent::Serve,
+    }
+}
+
+/// The way of an agent to the fake metad.
 #[derive(Default)]
-pub(crate) struct FakeMetad {
-    pub(crate) records: Mutex<BTreeMap<(VolumeId, DatafileId), EncodingRecord>>,
-    pub(crate) reports: Mutex<Vec<ShardReport>>,
+pub(crate) struct MetadLink {
+    pub(crate) fake: Mutex<FakeMetad>,
     pub(crate) away: Mutex<bool>,
     /// Number of next swaps for which the record has changed meanwhile.
     pub(crate) conflicts: Mutex<u32>,
@@ -142,13 +157,17 @@ pub(crate) struct FakeMetad {
     /// Names of the spans in which swaps and reads of a backend's shards were made.
     pub(crate) spans: Mutex<Vec<&'static str>>,
     /// Itself, for the task that collects the reports of a session.
-    pub(crate) this: Mutex<std::sync::Weak<FakeMetad>>,
+    pub(crate) this: Mutex<std::sync::Weak<MetadLink>>,
 }
 
-impl FakeMetad {
+impl MetadLink {
     pub(crate) fn new() -> Arc<Self> {
         let fake = Arc::new(Self::default());
         *fake.this.lock() = Arc::downgrade(&fake);
+        let backends = (0..).zip("abcdefgh".chars()).map(backend).collect();
+        fake.fake
+            .lock()
+            .edit(VOLUME, |rows| rows.backends = backends);
         fake
     }
 
@@ -165,17 +184,37 @@ impl FakeMetad {
     }
 
     pub(crate) fn record(&self, like: &EncodingRecord) -> EncodingRecord {
-        self.records.lock()[&(like.volume, like.datafile)].clone()
+        self.fake
+            .lock()
+            .records(like.volume, &[like.datafile])
+            .remove(0)
+    }
+
+    pub(crate) fn put_record(&self, record: &EncodingRecord) {
+        self.fake.lock().put_record(record);
+    }
+
+    pub(crate) fn edit_records<T>(
+        &self,
+        change: impl FnOnce(&mut BTreeMap<DatafileId, EncodingRecord>) -> T,
+    ) -> T {
+        self.fake
+            .lock()
+            .edit(VOLUME, |rows| change(&mut rows.records))
+    }
+
+    pub(crate) fn reports(&self) -> Vec<ShardReport> {
+        self.fake.lock().reports.clone()
     }
 
     pub(crate) async fn order(&self, order: AgentOrder) {
-        let sender = eventually("a session", || self.orders.lock().clone()).await;
+        let sender = until("a session", async || self.orders.lock().clone()).await;
         sender.send(Ok(order)).await.unwrap();
     }
 }
 
 #[async_trait]
-impl MetadApi for FakeMetad {
+impl MetadApi for MetadLink {
     fn began_anew_s(&self) -> u64 {
         *self.began_anew_s.lock()
     }
@@ -201,32 +240,36 @@ impl MetadApi for FakeMetad {
     async fn swap_shard(&self, swap: ShardSwap) -> Result<(), MetadError> {
         self.here()?;
         self.record_span();
-        let mut records = self.records.lock();
-        let record = records
-            .get_mut(&(swap.volume, swap.datafile))
-            .ok_or_else(|| MetadError::NotFound("record".into()))?;
         let mut conflicts = self.conflicts.lock();
         if *conflicts > 0 {
             *conflicts -= 1;
-            record.version += 1;
+            self.edit_records(|records| records.get_mut(&swap.datafile).unwrap().version += 1);
         }
-        if record.version != swap.version {
-            return Err(MetadError::VersionConflict {
-                current: record.version,
-            });
-        }
-        let slot = &mut record.shards[swap.shard as usize];
-        assert_eq!(slot.backend, swap.from);
-        slot.backend = swap.to;
-        slot.state = qsfs_zstor::record::ShardState::Stored;
-        record.version += 1;
-        Ok(())
+        let ShardSwap {
+            volume,
+            datafile,
+            shard,
+            from,
+            to,
+            version,
+        } = swap;
+        let swap = Mutation::SwapShard {
+            volume,
+            datafile,
+            shard,
+            from,
+            to,
+            version,
+        };
+        self.fake.lock().mutate(swap).map(drop)
     }
 
     async fn report_shards(&self, reports: Vec<ShardReport>) -> Result<(), MetadError> {
         self.here()?;
-        self.reports.lock().extend(reports);
-        Ok(())
+        self.fake
+            .lock()
+            .mutate(Mutation::ReportShards { reports })
+            .map(drop)
     }
 
     async fn backend_shards(
@@ -237,19 +280,7 @@ impl MetadApi for FakeMetad {
     ) -> Result<Vec<(EncodingRecord, u32)>, MetadError> {
         self.here()?;
         self.record_span();
-        let records = self.records.lock();
-        let later = records.range((std::ops::Bound::Excluded(after), std::ops::Bound::Unbounded));
-        let mut found = Vec::new();
-        for record in later.map(|(_, record)| record) {
-            let here = (0u32..)
-                .zip(&record.shards)
-                .filter(|(_, shard)| shard.backend == backend);
-            found.extend(here.map(|(index, _)| (record.clone(), index)));
-            if found.len() >= limit as usize {
-                break;
-            }
-        }
-        Ok(found)
+        Ok(self.fake.lock().backend_shards(backend, after, limit))
     }
 
     async fn records(
@@ -258,11 +289,7 @@ impl MetadApi for FakeMetad {
         datafiles: &[DatafileId],
     ) -> Result<Vec<EncodingRecord>, MetadError> {
         self.here()?;
-        let records = self.records.lock();
-        Ok(datafiles
-            .iter()
-            .filter_map(|datafile| records.get(&(volume, *datafile)).cloned())
-            .collect())
+        Ok(self.fake.lock().records(volume, datafiles))
     }
 
     async fn has_later_record(
@@ -271,17 +298,14 @@ impl MetadApi for FakeMetad {
         datafile: DatafileId,
     ) -> Result<bool, MetadError> {
         self.here()?;
-        Ok(self
-            .records
-            .lock()
-            .keys()
-            .any(|key| key.0 == volume && key.1 > datafile))
+        let later = self.fake.lock().state().records_after(volume, datafile, 1);
+        Ok(!later.unwrap().is_empty())
     }
 }
 
 /// A fake metad, and backends in memory that all belong to this agent and are numbered from 0.
 pub(crate) struct Bench {
-    pub(crate) metad: Arc<FakeMetad>,
+    pub(crate) metad: Arc<MetadLink>,
     pub(crate) backends: Vec<Arc<MemStore>>,
     pub(crate) stores: Arc<BackendStores>,
 }
@@ -296,7 +320,7 @@ impl Bench {
             stores.host(BackendId(id), Arc::clone(store) as Arc<dyn BackendStore>);
         }
         Self {
-            metad: FakeMetad::new(),
+            metad: MetadLink::new(),
             backends,
             stores,
         }
@@ -322,26 +346,6 @@ impl Bench {
             BackendId(own),
             self.backends[usize::try_from(own).unwrap()].clone(),
         );
-        let backend = |(id, location): (u64, char)| Backend {
-            id: BackendId(id),
-            agent: AgentId(id),
-            location: location.to_lowercase().to_string().parse().unwrap(),
-            node: format!("n{id}").parse().unwrap(),
-            address: BackendAddress {
-                endpoint: String::new(),
-                namespace: id.to_string(),
-                password: None,
-                tls: false,
-            },
-            capacity_bytes: 1 << 30,
-            verdict: if location.is_uppercase() {
-                Verdict::Lost
-            } else {
-                Verdict::Up
-            },
-            verdict_since_ms: 0,
-            intent: Intent::Serve,
-        };
         stores.update((0..).zip(locations.chars()).map(backend).collect());
         Arc::new(stores)
     }
@@ -365,10 +369,7 @@ impl Bench {
         for (backend, key, value) in pieces {
             self.backends[backend].set(&key, value).await.unwrap();
         }
-        self.metad
-            .records
-            .lock()
-            .insert((record.volume, record.datafile), record.clone());
+        self.metad.put_record(&record);
         record
     }
 
@@ -389,7 +390,7 @@ pub(crate) fn encode(
 ) -> (EncodingRecord, Vec<(usize, Vec<u8>, Bytes)>) {
     let geometry: Geometry = geometry.parse().unwrap();
     let ids = ObjectIds {
-        volume: VolumeId::from_bytes([1; 16]),
+        volume: VOLUME,
         stream: Stream::Data,
         datafile: DatafileId(datafile),
         epoch: Epoch(1),
@@ -423,7 +424,7 @@ pub(crate) fn encode(
 /// A record of `data + 2` shards of 16 MiB on backends 0, 1, …
 pub(crate) fn record(datafile: u64, data: u32) -> EncodingRecord {
     EncodingRecord {
-        volume: VolumeId::from_bytes([1; 16]),
+        volume: VOLUME,
         datafile: DatafileId(datafile),
         stream: Stream::Data,
         epoch: Epoch(1),

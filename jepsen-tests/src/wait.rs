@@ -1,9 +1,8 @@
-//! Waits for a condition with a deadline, so that no test depends on a fixed sleep.
+//! The waits of [`qsfs_wait`], with pauses that suit checks of other processes.
 
 use crate::binary::CommandOutput;
 use std::fmt::Display;
-use std::thread::sleep;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// Interval at which the condition is checked at first.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -15,7 +14,7 @@ const PAUSE_DIVISOR: u32 = 20;
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 
 /// Deadline of [`wait_for`]: far above what any condition needs, so that a slow machine does not fail a test.
-pub const PATIENCE: Duration = Duration::from_secs(90);
+pub const PATIENCE: Duration = qsfs_wait::PATIENCE;
 
 /// Calls `look` until it returns `Ok`. Panics with its last error after [`PATIENCE`].
 #[track_caller]
@@ -31,10 +30,7 @@ pub fn wait_within<T, E: Display>(
     look: impl FnMut() -> Result<T, E>,
 ) -> T {
     let pause = |waited: Duration| (waited / PAUSE_DIVISOR).clamp(POLL_INTERVAL, PAUSE_MAX);
-    match poll_with(patience, pause, look) {
-        Ok(found) => found,
-        Err(complaint) => panic!("waited {patience:?} for {what}; last seen: {complaint}"),
-    }
+    qsfs_wait::block_within(patience, pause, what, look)
 }
 
 /// Repeats a command until it succeeds, and returns its output. Panics with its last output after [`PATIENCE`].
@@ -52,22 +48,7 @@ pub fn poll<T, E>(
     interval: Duration,
     look: impl FnMut() -> Result<T, E>,
 ) -> Result<T, E> {
-    poll_with(patience, |_| interval, look)
-}
-
-/// Like [`poll`]. `pause` gets the time that has passed, and returns the time until the next call.
-fn poll_with<T, E>(
-    patience: Duration,
-    pause: impl Fn(Duration) -> Duration,
-    mut look: impl FnMut() -> Result<T, E>,
-) -> Result<T, E> {
-    let began = Instant::now();
-    loop {
-        match look() {
-            Err(_) if began.elapsed() < patience => sleep(pause(began.elapsed())),
-            outcome => return outcome,
-        }
-    }
+    qsfs_wait::poll(patience, |_| interval, look)
 }
 
 /// Converts a condition to a result for [`wait_for`]; `complaint` is the error.

@@ -23,6 +23,7 @@ use qsfs_proto::client::{AgentSession, MetadClient};
 use qsfs_proto::context::Context;
 use qsfs_proto::join::Joiner;
 use qsfs_proto::token::JoinToken;
+use qsfs_wait::{block_until, until};
 use qsfs_zstor::id::{
     AgentId, BackendId, ClientId, DatafileId, Epoch, KeyId, Salt, ShardHash, Stream, VolumeId,
 };
@@ -84,14 +85,9 @@ impl Node {
     }
 
     fn restart(&mut self) {
-        let deadline = Instant::now() + DEADLINE;
-        let listener = loop {
-            match std::net::TcpListener::bind(&self.address) {
-                Ok(listener) => break listener,
-                Err(error) => assert!(Instant::now() < deadline, "{error}"),
-            }
-            std::thread::sleep(Duration::from_millis(20));
-        };
+        let listener = block_until("the address is free", || {
+            std::net::TcpListener::bind(&self.address)
+        });
         self.start(listener);
     }
 }
@@ -185,14 +181,7 @@ impl Cluster {
         what: &str,
         ask: impl Fn(MetadClient) -> F,
     ) -> T {
-        let deadline = Instant::now() + DEADLINE;
-        loop {
-            if let Some(found) = ask(self.client.clone()).await {
-                return found;
-            }
-            assert!(Instant::now() < deadline, "not within {DEADLINE:?}: {what}");
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
+        until(what, async || ask(self.client.clone()).await).await
     }
 
     async fn leader(&self) -> usize {

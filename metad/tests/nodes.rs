@@ -29,6 +29,7 @@ use qsfs_proto::ca::CertificateAuthority;
 use qsfs_proto::dial::{ByteStream, Dial};
 use qsfs_proto::identity::PeerIdentity;
 use qsfs_proto::server::{CallError, serve_known};
+use qsfs_wait::until;
 use qsfs_zstor::id::{ClusterId, MetadId};
 use std::io;
 use std::path::{Path, PathBuf};
@@ -321,7 +322,7 @@ impl Nodes {
             node.id = id;
             node.start().await.unwrap();
             nodes.nodes.push(node);
-            until("one voter more", || nodes.voters() == number).await;
+            until("one voter more", async || nodes.voters() == number).await;
         }
         nodes
     }
@@ -340,7 +341,7 @@ impl Nodes {
     }
 
     async fn leader(&self) -> usize {
-        until("nobody leads", || self.nodes.iter().any(Node::leads)).await;
+        until("nobody leads", async || self.nodes.iter().any(Node::leads)).await;
         self.nodes.iter().position(Node::leads).unwrap_or(0)
     }
 
@@ -365,14 +366,11 @@ impl Nodes {
 
     /// Repeats a proposal until it succeeds; it may be refused while the leader changes.
     async fn insist(&self, command: Command) -> Reply {
-        let deadline = Instant::now() + DEADLINE;
-        loop {
-            match self.propose(command.clone()).await {
-                Ok(reply) => return reply,
-                Err(error) => assert!(Instant::now() < deadline, "{error:?}\n{}", self.picture()),
-            }
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
+        until("the command is applied", async || {
+            let proposed = self.propose(command.clone()).await;
+            proposed.map_err(|error| format!("{error:?}\n{}", self.picture()))
+        })
+        .await
     }
 
     /// Adds this many rows.
@@ -387,27 +385,19 @@ impl Nodes {
     async fn agree(&self) {
         let leader = self.leader().await;
         let newest = self.nodes[leader].applied();
-        until("a node stays behind", || {
+        until("a node stays behind", async || {
             self.nodes.iter().all(|node| node.applied() >= newest)
         })
         .await;
-        let deadline = Instant::now() + DEADLINE;
-        loop {
+        let states = until("the nodes come to rest", async || {
             let states: Vec<_> = self.nodes.iter().map(Node::state).collect();
             // A leader may have written an entry of its own meanwhile.
-            if states.iter().all(|(applied, _)| *applied == states[0].0) {
-                assert!(states.iter().all(|(_, hash)| *hash == states[0].1));
-                return;
-            }
-            assert!(Instant::now() < deadline, "they do not come to rest");
-        }
-    }
-}
-
-async fn until(what: &str, mut holds: impl FnMut() -> bool) {
-    let deadline = Instant::now() + DEADLINE;
-    while !holds() {
-        assert!(Instant::now() < deadline, "not within {DEADLINE:?}: {what}");
-        tokio::time::sleep(Duration::from_millis(10)).await;
+            states
+                .iter()
+                .all(|(applied, _)| *applied == states[0].0)
+                .then_some(states)
+        })
+        .await;
+        assert!(states.iter().all(|(_, hash)| *hash == states[0].1));
     }
 }

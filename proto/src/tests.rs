@@ -2,13 +2,13 @@
 #![expect(clippy::unwrap_used, reason = "tests")]
 
 mod client;
-mod fake_metad;
 mod hanging_peers;
 mod identity;
 mod limits;
 mod older_version;
 mod renewal;
 mod roles;
+mod scripted_node;
 mod server;
 mod slow_links;
 mod tls;

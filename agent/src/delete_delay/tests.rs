@@ -54,16 +54,12 @@ impl Delayed {
     fn set_record(&self, change: impl FnOnce(&mut EncodingRecord)) {
         let mut record = self.record.clone();
         change(&mut record);
-        self.bench
-            .metad
-            .records
-            .lock()
-            .insert((record.volume, record.datafile), record);
+        self.bench.metad.put_record(&record);
     }
 
     /// Releases the stripe, and orders the deletion of its first shard.
     async fn delete(&self) {
-        self.bench.metad.records.lock().clear();
+        self.bench.metad.edit_records(|records| records.clear());
         let outcome = self.rebuilder().delete(BACKEND, &self.record, 0).await;
         assert_eq!(outcome, JobOutcome::Deleted);
     }

@@ -3,10 +3,11 @@
 use super::*;
 use crate::backends::hosted;
 use crate::config::{CONFIG_VERSION, HostedConfig};
-use crate::testing::{FakeMetad, encode, eventually};
+use crate::testing::{MetadLink, encode};
 use qsfs_proto::api::{
     AgentOrder, AgentReport, BackendFacts, ClusterSettings, RebuildJob, Secret, ShardReport,
 };
+use qsfs_wait::until;
 use qsfs_zstor::id::ClusterId;
 use qsfs_zstor::record::{EncodingRecord, ShardState};
 use std::path::PathBuf;
@@ -15,7 +16,7 @@ const OBJECT_BYTES: u64 = 300_000;
 
 /// An agent with `count` backends in directories, numbered from 0.
 struct Node {
-    metad: Arc<FakeMetad>,
+    metad: Arc<MetadLink>,
     home: tempfile::TempDir,
     config: AgentConfig,
     renewed: Arc<Notify>,
@@ -60,7 +61,7 @@ impl Node {
         engine.close();
         std::fs::create_dir(home.path().join("data")).unwrap();
         Self {
-            metad: FakeMetad::new(),
+            metad: MetadLink::new(),
             home,
             config,
             renewed: Arc::default(),
@@ -130,17 +131,14 @@ impl Node {
         for (backend, key, value) in pieces {
             self.store(backend as u64).set(&key, value).await.unwrap();
         }
-        self.metad
-            .records
-            .lock()
-            .insert((record.volume, record.datafile), record.clone());
+        self.metad.put_record(&record);
         record
     }
 
     /// Waits for a new heartbeat in which the facts of a backend are as wanted.
     async fn facts(&self, backend: u64, wanted: impl Fn(&BackendFacts) -> bool) -> BackendFacts {
         self.metad.said.lock().clear();
-        eventually("facts as wanted", || {
+        until("facts as wanted", async || {
             let said = self.metad.said.lock();
             said.iter().find_map(|report| match report {
                 AgentReport::Heartbeat { facts, .. } => facts
@@ -154,7 +152,7 @@ impl Node {
     }
 
     async fn said(&self, what: &str, wanted: impl Fn(&AgentReport) -> bool) -> AgentReport {
-        eventually(what, || {
+        until(what, async || {
             self.metad
                 .said
                 .lock()
@@ -258,8 +256,8 @@ async fn a_heartbeat_follows_soon_after_a_deletion() {
         ..ClusterSettings::default()
     };
     node.metad.order(AgentOrder::Settings(rare)).await;
-    let name = (record.volume, record.datafile);
-    node.metad.records.lock().remove(&name);
+    node.metad
+        .edit_records(|records| records.remove(&record.datafile));
     let order = AgentOrder::DeleteShard {
         backend: BackendId(2),
         record,
@@ -345,7 +343,7 @@ async fn bits_flipped_on_disk_are_found_by_an_ordered_scrub_and_repaired_in_plac
     node.facts(4, |facts| facts.last_scrub_ms > 0 && facts.scrub_found == 1)
         .await;
     // The damage reporter may report the same damage, because the engine found it during the scrub.
-    let reports = node.metad.reports.lock().clone();
+    let reports = node.metad.reports();
     let by_scrub = reports.iter().filter(|report| report.by_scrub).count();
     let same = |report: &ShardReport| (report.shard, report.state) == (4, ShardState::Corrupt);
     assert!(by_scrub == 1 && reports.iter().all(same), "{reports:?}");
@@ -381,8 +379,8 @@ async fn damage_found_by_a_read_is_reported_without_a_scrub() {
         refused += usize::from(node.store(4).get(&key.to_bytes()).await.is_err());
     }
     assert_eq!(refused, 1);
-    let reports = eventually("a report", || {
-        Some(node.metad.reports.lock().clone()).filter(|reports| !reports.is_empty())
+    let reports = until("a report", async || {
+        Some(node.metad.reports()).filter(|reports| !reports.is_empty())
     })
     .await;
     assert_eq!(
@@ -398,7 +396,7 @@ async fn a_deletion_removes_the_pieces_and_is_reported() {
     node.start();
     node.settings().await;
     let record = node.commit(1).await;
-    node.metad.records.lock().clear();
+    node.metad.edit_records(|records| records.clear());
     node.metad
         .order(AgentOrder::DeleteShard {
             backend: BackendId(5),
@@ -434,7 +432,7 @@ async fn a_lost_session_is_reopened_and_orders_arrive_again() {
             tokio::task::yield_now().await;
             *node.metad.away.lock() = false;
         }
-        eventually("another session", || {
+        until("another session", async || {
             (*node.metad.sessions.lock() >= round).then_some(())
         })
         .await;
@@ -448,7 +446,7 @@ async fn a_renewed_certificate_starts_a_new_session() {
     let mut node = Node::new(1);
     node.start();
     for round in 1..=3 {
-        eventually("a session under the newest certificate", || {
+        until("a session under the newest certificate", async || {
             (*node.metad.sessions.lock() >= round).then_some(())
         })
         .await;
@@ -490,7 +488,7 @@ async fn an_agent_that_stops_during_rebuilds_leaves_a_consistent_state() {
         node.metad.order(AgentOrder::Rebuild(job)).await;
     }
     for record in &records {
-        eventually("all are moved", || {
+        until("all are moved", async || {
             (node.metad.record(record).shards[0].backend == BackendId(6)).then_some(())
         })
         .await;

@@ -1,15 +1,15 @@
 //! Tests of real agents with tokens, TLS, sessions and backends on disk. Only metad is a fake: one node without Raft.
 #![expect(clippy::unwrap_used, reason = "tests")]
 
-mod fake_metad;
 mod relay;
 mod released_names;
+mod served_metad;
 
 use bytes::Bytes;
-use fake_metad::{FakeMetad, FakeNode, eventually};
 use qsfs_agent::{AgentError, AgentJoinOptions, AgentServeOptions, JoinedAgent, join, serve};
-use qsfs_proto::api::{AgentOrder, AgentReport, RebuildJob, Role};
+use qsfs_proto::api::{AgentOrder, AgentReport, Mutation, RebuildJob, Role};
 use qsfs_proto::tls::{AGENT_SERVER_NAME, client_config};
+use qsfs_wait::until;
 use qsfs_zdb::client::{ClientConfig, ClientError, ClientTls, Password, ZdbClient};
 use qsfs_zdb::engine::{Engine, EngineOptions, NamespaceOptions};
 use qsfs_zdb::server::{self, ServerConfig};
@@ -17,6 +17,7 @@ use qsfs_zstor::codec::{Layout, ShardHashes, Stripe, StripeEncoder};
 use qsfs_zstor::id::{AgentId, BackendId, DatafileId, Epoch, Salt, Stream, VolumeId};
 use qsfs_zstor::key::ObjectIds;
 use qsfs_zstor::record::EncodingRecord;
+use served_metad::{FakeNode, ServedMetad};
 use std::path::Path;
 use std::sync::Arc;
 use tokio::net::TcpListener;
@@ -54,14 +55,14 @@ struct Agent {
 }
 
 impl Agent {
-    async fn start(home: &Path, fake: &FakeMetad, name: &str, backends: usize) -> Self {
+    async fn start(home: &Path, fake: &ServedMetad, name: &str, backends: usize) -> Self {
         let token = fake.token(Role::Agent).to_string();
         let joined = join(options(home, token, name, backends)).await.unwrap();
         Self::serve(home, fake, name, joined).await
     }
 
     /// Starts the agent and waits for its session, so that it is listening.
-    async fn serve(home: &Path, fake: &FakeMetad, name: &str, joined: JoinedAgent) -> Self {
+    async fn serve(home: &Path, fake: &ServedMetad, name: &str, joined: JoinedAgent) -> Self {
         fake.sessions.lock().remove(&joined.agent);
         let stop = CancellationToken::new();
         let task = tokio::spawn(serve(
@@ -71,13 +72,13 @@ impl Agent {
             },
             stop.clone(),
         ));
-        let session = || {
+        let session = async || {
             fake.sessions
                 .lock()
                 .contains_key(&joined.agent)
                 .then_some(())
         };
-        eventually("a session", session).await;
+        until("a session", session).await;
         Self { joined, stop, task }
     }
 
@@ -89,13 +90,13 @@ impl Agent {
 }
 
 /// Connects to a backend like a mount.
-fn client(fake: &FakeMetad, backend: BackendId) -> ZdbClient {
+fn client(fake: &ServedMetad, backend: BackendId) -> ZdbClient {
     client_of(fake, backend, Role::Client, "*")
 }
 
 /// Connects to a backend with a certificate of this role and subject.
-fn client_of(fake: &FakeMetad, backend: BackendId, role: Role, subject: &str) -> ZdbClient {
-    let backends = fake.backends.lock();
+fn client_of(fake: &ServedMetad, backend: BackendId, role: Role, subject: &str) -> ZdbClient {
+    let backends = fake.backends();
     let address = &backends
         .iter()
         .find(|known| known.id == backend)
@@ -115,8 +116,8 @@ fn client_of(fake: &FakeMetad, backend: BackendId, role: Role, subject: &str) ->
     ZdbClient::new(config)
 }
 
-/// Stores a stripe like a mount, with shard `i` on backend `i`, and commits it.
-async fn push(fake: &FakeMetad, volume: VolumeId, datafile: u64) -> EncodingRecord {
+/// Stores a stripe like a mount, with shard `i` on backend `i + 1`, and commits it.
+async fn push(fake: &ServedMetad, volume: VolumeId, datafile: u64) -> EncodingRecord {
     let geometry = "4+2".parse().unwrap();
     let ids = ObjectIds {
         volume,
@@ -129,7 +130,7 @@ async fn push(fake: &FakeMetad, volume: VolumeId, datafile: u64) -> EncodingReco
     let stripe = Stripe::new(ids, 1 << 20, OBJECT_BYTES, layout).unwrap();
     let encoder = StripeEncoder::new(stripe);
     let mut hashes = ShardHashes::new(&stripe);
-    let clients: Vec<ZdbClient> = (0..6).map(|id| client(fake, BackendId(id))).collect();
+    let clients: Vec<ZdbClient> = (1..=6).map(|id| client(fake, BackendId(id))).collect();
     for row in 0..encoder.rows() {
         let fill = |offset: u64, buffer: &mut [u8]| {
             for (at, byte) in (offset..).zip(buffer) {
@@ -146,12 +147,9 @@ async fn push(fake: &FakeMetad, volume: VolumeId, datafile: u64) -> EncodingReco
                 .unwrap();
         }
     }
-    let backends: Vec<BackendId> = (0..6).map(BackendId).collect();
+    let backends: Vec<BackendId> = (1..=6).map(BackendId).collect();
     let record = stripe.record(&hashes.all().unwrap(), &backends).unwrap();
-    fake.volumes.lock().insert(volume);
-    fake.records
-        .lock()
-        .insert((record.volume, record.datafile), record.clone());
+    fake.state.lock().put_record(&record);
     record
 }
 
@@ -163,8 +161,8 @@ async fn shard(client: &ZdbClient, record: &EncodingRecord, shard: u32) -> Vec<O
     pieces
 }
 
-async fn rebuilt(fake: &FakeMetad, agent: AgentId, record: &EncodingRecord) -> AgentReport {
-    eventually("the end of a rebuild", || {
+async fn rebuilt(fake: &ServedMetad, agent: AgentId, record: &EncodingRecord) -> AgentReport {
+    until("the end of a rebuild", async || {
         let said = fake.said.lock();
         let of_it = |report: &AgentReport| {
             matches!(report, AgentReport::RebuildDone { datafile, .. } if *datafile == record.datafile)
@@ -178,20 +176,20 @@ async fn rebuilt(fake: &FakeMetad, agent: AgentId, record: &EncodingRecord) -> A
 async fn a_shard_is_rebuilt_from_another_node_over_tls_after_its_agent_died() {
     let home = tempfile::tempdir().unwrap();
     let node = FakeNode::start().await;
-    let fake = &node.fake_metad;
+    let fake = &node.metad;
     let first = Agent::start(home.path(), fake, "n1", 1).await;
     let second = Agent::start(home.path(), fake, "n2", 5).await;
     let third = Agent::start(home.path(), fake, "n3", 1).await;
-    assert_eq!(first.joined.backends, [BackendId(0)]);
+    assert_eq!(first.joined.backends, [BackendId(1)]);
     let record = push(fake, VOLUME, 1).await;
-    let lost = shard(&client(fake, BackendId(0)), &record, 0).await;
+    let lost = shard(&client(fake, BackendId(1)), &record, 0).await;
     assert!(lost.iter().all(Option::is_some));
     first.stop().await;
     let target = third.joined.agent;
     let job = RebuildJob {
         record: record.clone(),
         shard: 0,
-        to: BackendId(6),
+        to: BackendId(7),
     };
     fake.order(target, AgentOrder::Rebuild(job)).await;
     let done = rebuilt(fake, target, &record).await;
@@ -199,21 +197,21 @@ async fn a_shard_is_rebuilt_from_another_node_over_tls_after_its_agent_died() {
         matches!(&done, AgentReport::RebuildDone { error: None, .. }),
         "{done:?}"
     );
-    assert_eq!(fake.record(&record).shards[0].backend, BackendId(6));
-    assert_eq!(shard(&client(fake, BackendId(6)), &record, 0).await, lost);
+    assert_eq!(fake.record(&record).shards[0].backend, BackendId(7));
+    assert_eq!(shard(&client(fake, BackendId(7)), &record, 0).await, lost);
     // After a restart, the agent serves its pieces at the same address.
     let joined = third.stop().await;
     let third = Agent::serve(home.path(), fake, "n3", joined).await;
-    assert_eq!(shard(&client(fake, BackendId(6)), &record, 0).await, lost);
+    assert_eq!(shard(&client(fake, BackendId(7)), &record, 0).await, lost);
     third.stop().await;
     second.stop().await;
     node.stop().await;
 }
 
 /// Deletes the first piece of a shard through the local socket of the agent `n1`.
-async fn lose_piece(home: &Path, fake: &FakeMetad, record: &EncodingRecord, shard: u32) {
+async fn lose_piece(home: &Path, fake: &ServedMetad, record: &EncodingRecord, shard: u32) {
     let key = Stripe::of(record).unwrap().shard_keys(shard).next();
-    let address = fake.backends.lock()[shard as usize].address.clone();
+    let address = fake.backends()[shard as usize].address.clone();
     let socket = home.join("n1/zdb.sock").display().to_string();
     let local = ZdbClient::new(ClientConfig {
         password: address.password.map(|secret| Password::new(secret.0)),
@@ -228,19 +226,22 @@ async fn lose_piece(home: &Path, fake: &FakeMetad, record: &EncodingRecord, shar
 async fn a_removed_volume_is_deleted_and_blocks_no_scrub() {
     let home = tempfile::tempdir().unwrap();
     let node = FakeNode::start().await;
-    let fake = &node.fake_metad;
+    let fake = &node.metad;
     let agent = Agent::start(home.path(), fake, "n1", 6).await;
     let id = agent.joined.agent;
-    let backend = BackendId(2);
+    let backend = BackendId(3);
     let client = client(fake, backend);
     let removed = push(fake, VOLUME, 1).await;
     let kept = push(fake, VolumeId::from_bytes([2; 16]), 1).await;
     for record in [&removed, &kept] {
         lose_piece(home.path(), fake, record, 2).await;
     }
-    fake.volumes.lock().remove(&VOLUME);
+    fake.state
+        .lock()
+        .mutate(Mutation::DeleteVolume { volume: VOLUME })
+        .unwrap();
     fake.order(id, AgentOrder::Scrub { backend }).await;
-    eventually("the end of a scrub", || {
+    until("the end of a scrub", async || {
         let toured = |report: &AgentReport| match report {
             AgentReport::Heartbeat { facts, .. } => facts
                 .iter()
@@ -251,7 +252,7 @@ async fn a_removed_volume_is_deleted_and_blocks_no_scrub() {
         said.iter().any(|(_, report)| toured(report)).then_some(())
     })
     .await;
-    let found: Vec<VolumeId> = fake.reports.lock().iter().map(|r| r.volume).collect();
+    let found: Vec<VolumeId> = fake.state.lock().reports.iter().map(|r| r.volume).collect();
     assert_eq!(found, [kept.volume]);
     // Without an order, nothing is deleted: a metad restored from an old backup may not know every volume.
     let pieces = shard(&client, &removed, 2).await;
@@ -262,7 +263,7 @@ async fn a_removed_volume_is_deleted_and_blocks_no_scrub() {
         shard: 2,
     };
     fake.order(id, order).await;
-    eventually("the end of a deletion", || {
+    until("the end of a deletion", async || {
         let of_it = |report: &AgentReport| {
             matches!(report, AgentReport::ShardDeleted { volume, .. }
             if *volume == VOLUME)
@@ -285,7 +286,7 @@ async fn a_removed_volume_is_deleted_and_blocks_no_scrub() {
 async fn a_connection_to_a_backend_reaches_only_its_own_pieces_and_deletes_none() {
     let home = tempfile::tempdir().unwrap();
     let node = FakeNode::start().await;
-    let fake = &node.fake_metad;
+    let fake = &node.metad;
     let agent = Agent::start(home.path(), fake, "n1", 6).await;
     let own = push(fake, VOLUME, 1).await;
     let other = push(fake, VolumeId::from_bytes([2; 16]), 1).await;
@@ -295,9 +296,9 @@ async fn a_connection_to_a_backend_reaches_only_its_own_pieces_and_deletes_none(
     };
     let own = key(&own);
     let other = key(&other);
-    let mount = client_of(fake, BackendId(0), Role::Client, &VOLUME.to_string());
-    let every = client_of(fake, BackendId(0), Role::Client, "*");
-    let agents = client_of(fake, BackendId(0), Role::Agent, "loc1/n9");
+    let mount = client_of(fake, BackendId(1), Role::Client, &VOLUME.to_string());
+    let every = client_of(fake, BackendId(1), Role::Client, "*");
+    let agents = client_of(fake, BackendId(1), Role::Agent, "loc1/n9");
     let value = mount.get(&own).await.unwrap().unwrap();
     mount.set(&own, value.clone()).await.unwrap();
     every
@@ -325,7 +326,7 @@ async fn a_connection_to_a_backend_reaches_only_its_own_pieces_and_deletes_none(
     }
     assert_eq!(every.get(&own).await.unwrap(), Some(value));
     assert!(every.get(&other).await.unwrap().is_some());
-    let metad = client_of(fake, BackendId(0), Role::Metad, "1");
+    let metad = client_of(fake, BackendId(1), Role::Metad, "1");
     assert!(metad.ping().await.is_err());
     agent.stop().await;
     node.stop().await;
@@ -347,7 +348,7 @@ async fn a_namespace_can_be_attached_to_one_agent_only() {
     let served = tokio::spawn(server::serve(listener, engine, config, stop.clone()));
     let attach = |host: &str, name: &str, data: &str| {
         let address = format!("zdb://{host}:{port}/shards");
-        let token = node.fake_metad.token(Role::Agent).to_string();
+        let token = node.metad.token(Role::Agent).to_string();
         join(AgentJoinOptions {
             attach: vec![address.parse().unwrap()],
             data: home.path().join(data),
@@ -361,11 +362,7 @@ async fn a_namespace_can_be_attached_to_one_agent_only() {
         matches!(&refused, AgentError::Attach { reason, .. } if reason.contains("backend of agent loc1/n1")),
         "{refused}"
     );
-    assert_eq!(
-        node.fake_metad.used.lock().len(),
-        1,
-        "its token was not used"
-    );
+    assert_eq!(node.metad.used.lock().len(), 1, "its token was not used");
     // A machine that replaces the first one can attach it.
     attach("127.0.0.1", "n1", "c").await.unwrap();
     stop.cancel();
@@ -381,8 +378,8 @@ async fn a_0_db_program_on_the_machine_reaches_the_backends() {
     use std::os::unix::net::{UnixListener, UnixStream};
     let home = tempfile::tempdir().unwrap();
     let node = FakeNode::start().await;
-    let agent = Agent::start(home.path(), &node.fake_metad, "n1", 1).await;
-    let address = node.fake_metad.backends.lock()[0].address.clone();
+    let agent = Agent::start(home.path(), &node.metad, "n1", 1).await;
+    let address = node.metad.backends()[0].address.clone();
     let socket = home.path().join("n1/zdb.sock");
     let talk = |mut stream: UnixStream| {
         let name = address.namespace.clone();
@@ -406,14 +403,14 @@ async fn a_0_db_program_on_the_machine_reaches_the_backends() {
     };
     let expected = "-Namespace protected and private\r\n+OK\r\n-Permission denied\r\n:0\r\n";
     // An agent may have its session before it listens on the socket.
-    let connect = || UnixStream::connect(&socket).ok();
-    assert_eq!(talk(eventually("the socket", connect).await), expected);
+    let connect = async || UnixStream::connect(&socket).ok();
+    assert_eq!(talk(until("the socket", connect).await), expected);
     let joined = agent.stop().await;
     assert!(!socket.exists());
     // A socket left by a killed agent does not prevent a new start.
     drop(UnixListener::bind(&socket).unwrap());
-    let agent = Agent::serve(home.path(), &node.fake_metad, "n1", joined).await;
-    assert_eq!(talk(eventually("the socket", connect).await), expected);
+    let agent = Agent::serve(home.path(), &node.metad, "n1", joined).await;
+    assert_eq!(talk(until("the socket", connect).await), expected);
     agent.stop().await;
     node.stop().await;
 }
@@ -423,15 +420,14 @@ async fn a_client_of_another_cluster_is_refused() {
     let home = tempfile::tempdir().unwrap();
     let node = FakeNode::start().await;
     let stranger = FakeNode::start().await;
-    let agent = Agent::start(home.path(), &node.fake_metad, "n1", 1).await;
-    assert!(client(&node.fake_metad, BackendId(0)).ping().await.is_ok());
-    *stranger.fake_metad.backends.lock() = node.fake_metad.backends.lock().clone();
-    assert!(
-        client(&stranger.fake_metad, BackendId(0))
-            .ping()
-            .await
-            .is_err()
-    );
+    let agent = Agent::start(home.path(), &node.metad, "n1", 1).await;
+    assert!(client(&node.metad, BackendId(1)).ping().await.is_ok());
+    stranger
+        .metad
+        .state
+        .lock()
+        .edit(VOLUME, |rows| rows.backends = node.metad.backends());
+    assert!(client(&stranger.metad, BackendId(1)).ping().await.is_err());
     agent.stop().await;
     node.stop().await;
     stranger.stop().await;
@@ -442,7 +438,7 @@ async fn a_refused_join_names_the_reason_and_uses_no_token() {
     let home = tempfile::tempdir().unwrap();
     let node = FakeNode::start().await;
     let other = FakeNode::start().await;
-    let fake = &node.fake_metad;
+    let fake = &node.metad;
     let token = || fake.token(Role::Agent).to_string();
     let with = |token: String| options(home.path(), token, "n1", 1);
     let refused = |options: AgentJoinOptions| async { join(options).await.unwrap_err() };
@@ -480,7 +476,7 @@ async fn a_refused_join_names_the_reason_and_uses_no_token() {
         AgentError::DataNotEmpty(_)
     ));
     std::fs::remove_file(home.path().join("n1/notes")).unwrap();
-    assert!(fake.used.lock().is_empty() && fake.agents.lock().is_empty());
+    assert!(fake.used.lock().is_empty() && fake.agents().is_empty());
     // With valid options it works, but a token can be used only once.
     let once = token();
     let joined = join(with(once.clone())).await.unwrap();
@@ -489,7 +485,7 @@ async fn a_refused_join_names_the_reason_and_uses_no_token() {
         AgentError::AlreadyJoined { .. }
     ));
     assert!(matches!(
-        refused(with(other.fake_metad.token(Role::Agent).to_string())).await,
+        refused(with(other.metad.token(Role::Agent).to_string())).await,
         AgentError::OtherCluster { .. }
     ));
     let again = refused(options(home.path(), once, "n2", 1)).await;
@@ -503,7 +499,7 @@ async fn a_refused_join_names_the_reason_and_uses_no_token() {
         refused(taken).await,
         AgentError::BackendTaken { .. }
     ));
-    assert_eq!(joined.backends, [BackendId(0)]);
+    assert_eq!(joined.backends, [BackendId(1)]);
     let missing = serve(
         AgentServeOptions {
             data: home.path().join("no"),

@@ -1,6 +1,6 @@
 //! The relay between shared mounts: who may use that of an agent, and how a server pairs and ends connections.
 
-use crate::fake_metad::{FakeMetad, FakeNode, eventually};
+use crate::served_metad::{FakeNode, ServedMetad};
 use crate::{Agent, VOLUME};
 use futures::future::BoxFuture;
 use qsfs_link::Class;
@@ -8,6 +8,7 @@ use qsfs_proto::api::Role;
 use qsfs_proto::ca::CertificateAuthority;
 use qsfs_proto::identity::{Identity, client_name, volume_subject};
 use qsfs_proto::tls::{AGENT_SERVER_NAME, ClientAuth, client_config, server_config};
+use qsfs_wait::until;
 use qsfs_zdb::client::{ClientConfig, ClientError, ClientTls, ZdbClient};
 use qsfs_zdb::engine::{Engine, EngineOptions};
 use qsfs_zdb::relay::{RelayAddress, RelayName, RelayStream, accept, dial};
@@ -42,8 +43,8 @@ fn address(endpoint: &str, identity: &Identity) -> RelayAddress {
     }
 }
 
-fn at_agent(fake: &FakeMetad, identity: &Identity) -> RelayAddress {
-    address(&fake.backends.lock()[0].address.endpoint, identity)
+fn at_agent(fake: &ServedMetad, identity: &Identity) -> RelayAddress {
+    address(&fake.backends()[0].address.endpoint, identity)
 }
 
 async fn pair(leader: &RelayAddress, other: &RelayAddress) -> (RelayStream, RelayStream) {
@@ -88,7 +89,7 @@ async fn exchange(stream: RelayStream, bytes: &[u8]) -> Vec<u8> {
 async fn an_agent_relays_between_the_lease_holder_and_other_writers_only() {
     let home = tempfile::tempdir().unwrap();
     let node = FakeNode::start().await;
-    let fake = &node.fake_metad;
+    let fake = &node.metad;
     let agent = Agent::start(home.path(), fake, "n1", 1).await;
     let issue = |role, subject: &str| fake.ca.issue(role, subject).unwrap();
     let holder = issue(Role::Client, &volume_subject(VOLUME, false));
@@ -193,8 +194,8 @@ impl BareServer {
         let before = self.gate.0.load(Ordering::Relaxed);
         let (leader, _) = self.mount();
         let task = tokio::spawn(async move { accept(&leader, name).await });
-        let is_parked = || (self.gate.0.load(Ordering::Relaxed) > before).then_some(());
-        eventually("a parked connection", is_parked).await;
+        let is_parked = async || self.gate.0.load(Ordering::Relaxed) > before;
+        until("a parked connection", is_parked).await;
         task
     }
 

@@ -744,7 +744,7 @@ mod tests {
         backends.refresh(Duration::ZERO).await.unwrap();
         assert_eq!(free(&backends), [FREE; 4]);
         // Nothing is kept about a backend that is no longer listed.
-        fake.0.lock().backends.pop();
+        fake.metad().backends.pop();
         backends.note_stored(BackendId(4), 1);
         backends.refresh(Duration::ZERO).await.unwrap();
         assert_eq!(free(&backends), [FREE; 3]);

@@ -1,5 +1,4 @@
-//! A cluster in memory for tests: the behaviour of metad that matters to a mount, and backends that can be made to
-//! fail.
+//! A cluster in memory for tests: the fake metad with faults of its own, and backends that can be made to fail.
 
 #![expect(clippy::unwrap_used, reason = "tests")]
 
@@ -9,23 +8,24 @@ use crate::backends::{Connector, PieceStore};
 use crate::cluster::Cluster;
 use async_trait::async_trait;
 use bytes::Bytes;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use qsfs_disk::media::SimMedia;
+use qsfs_metad_state::internal::{FakeMetad, VolumeRows};
 use qsfs_proto::api::{
-    Applied, Backend, BackendAddress, BackendFacts, ClusterSettings, Head, Intent, Lease,
-    MetadError, Mutation, PlacementAnswer, ShardReport, Verdict, Volume, VolumeSettings,
+    Applied, Backend, BackendAddress, BackendFacts, ClusterSettings, FollowerReport, Intent,
+    MetadError, Mutation, PlacementAnswer, Retention, Verdict, Volume, VolumeSettings, VolumeTail,
 };
-use qsfs_proto::api::{FollowerReport, Retention, VolumeTail};
 use qsfs_tail::protocol;
 use qsfs_tail::replica::{ReplicaLimits, ReplicaStore};
 use qsfs_zdb::client::ClientError;
-use qsfs_zstor::id::{AgentId, BackendId, DatafileId, Epoch, KeyId, Stream, VolumeId, VolumeName};
+use qsfs_zstor::id::{AgentId, BackendId, DatafileId, Epoch, Stream, VolumeId, VolumeName};
 use qsfs_zstor::key::VolumeKey;
 use qsfs_zstor::piece::PieceKey;
 use qsfs_zstor::placement::{Candidate, choose};
 use qsfs_zstor::policy::{Geometry, Policy};
 use qsfs_zstor::record::EncodingRecord;
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -44,21 +44,16 @@ pub enum Trouble {
 
 #[derive(Default)]
 pub struct World {
-    pub volume: Option<Volume>,
-    pub records: BTreeMap<DatafileId, EncodingRecord>,
-    pub reports: Vec<ShardReport>,
+    pub metad: FakeMetad,
+    /// The datafiles whose release was asked for.
     pub released: Vec<DatafileId>,
-    pub tombstones: BTreeMap<DatafileId, EncodingRecord>,
     pub pieces: BTreeMap<(BackendId, Vec<u8>), Bytes>,
     pub trouble: BTreeMap<BackendId, Trouble>,
-    pub backends: Vec<Backend>,
     pub facts: Vec<BackendFacts>,
     /// Number of further commits that are applied but whose answers are lost.
     pub lose_commit_answers: usize,
     pub unreachable: bool,
     pub refuse_commits: bool,
-    /// A datafile that a copy of the writer has committed. Any other second commit of a datafile is a bug.
-    pub committed_by_twin: Option<DatafileId>,
     /// Refuses to list the records of both streams from the beginning.
     pub refuse_full_lists: bool,
     /// Where the last listing of meta datafiles began.
@@ -66,26 +61,61 @@ pub struct World {
     pub commits: usize,
     pub began_anew: u64,
     pub rollback_epoch: Epoch,
-    pub tail: VolumeTail,
     pub followers: Vec<FollowerReport>,
     pub replicas: BTreeMap<BackendId, ReplicaStore>,
 }
 
 /// The volume's records in metad at the time of a backup.
-pub struct Backup {
-    volume: Option<Volume>,
-    records: BTreeMap<DatafileId, EncodingRecord>,
+pub struct Backup(VolumeRows);
+
+/// The rows of the volume in metad. Changes take effect when this is dropped.
+pub struct EditedRows<'a> {
+    world: MutexGuard<'a, World>,
+    rows: VolumeRows,
+    is_changed: bool,
+}
+
+impl Deref for EditedRows<'_> {
+    type Target = VolumeRows;
+
+    fn deref(&self) -> &VolumeRows {
+        &self.rows
+    }
+}
+
+impl DerefMut for EditedRows<'_> {
+    fn deref_mut(&mut self) -> &mut VolumeRows {
+        self.is_changed = true;
+        &mut self.rows
+    }
+}
+
+impl Drop for EditedRows<'_> {
+    fn drop(&mut self) {
+        if self.is_changed {
+            self.world
+                .metad
+                .edit(VOLUME, |rows| std::mem::swap(rows, &mut self.rows));
+        }
+    }
 }
 
 /// Implements metad and all backends.
 #[derive(Clone)]
 pub struct FakeCluster(pub Arc<Mutex<World>>);
 
+const VOLUME: VolumeId = VolumeId::from_bytes([9; 16]);
 pub const KEY: [u8; 32] = [0x5a; 32];
 
 impl Backup {
     pub fn head(&self) -> DatafileId {
-        self.volume.as_ref().unwrap().head.datafile
+        self.0.volume.head.datafile
+    }
+}
+
+impl World {
+    fn volume(&self) -> Volume {
+        self.metad.state().volume(VOLUME).unwrap().unwrap()
     }
 }
 
@@ -120,41 +150,46 @@ impl FakeCluster {
                 });
             }
         }
-        let volume = Volume {
-            id: VolumeId::from_bytes([9; 16]),
-            name: "dev".parse().unwrap(),
-            policy,
-            key_id: KeyId::from_bytes([8; 16]),
-            epoch: Epoch(0),
-            lease: None,
-            head: Head::default(),
-            settings: VolumeSettings {
+        let mut world = World::default();
+        world.metad.edit(VOLUME, |rows| {
+            rows.backends = backends;
+            rows.volume.name = "dev".parse().unwrap();
+            rows.volume.policy = policy;
+            rows.volume.settings = VolumeSettings {
                 push_interval_ms: 3_600_000,
                 datafile_bytes: 3 << 20,
                 quota_bytes: 0,
-            },
+            };
             // In the future, so that no scheduled snapshot is due.
-            created_ms: u64::MAX,
-        };
-        Self(Arc::new(Mutex::new(World {
-            volume: Some(volume),
-            backends,
-            ..World::default()
-        })))
+            rows.volume.created_ms = u64::MAX;
+        });
+        Self(Arc::new(Mutex::new(world)))
+    }
+
+    /// Returns the rows of the volume, and holds up the cluster until they are dropped.
+    pub fn metad(&self) -> EditedRows<'_> {
+        let world = self.0.lock();
+        EditedRows {
+            rows: world.metad.rows(VOLUME),
+            world,
+            is_changed: false,
+        }
     }
 
     /// Makes the backends hosted ones, which store tails. Those that they had are lost.
     pub fn host_tails(&self) {
         let world = &mut *self.0.lock();
-        for backend in &mut world.backends {
-            backend.address.tls = true;
-            let store = ReplicaStore::open(
-                Arc::new(SimMedia::new()),
-                "/tails".into(),
-                ReplicaLimits::default(),
-            );
-            world.replicas.insert(backend.id, store.unwrap());
-        }
+        world.metad.edit(VOLUME, |rows| {
+            for backend in &mut rows.backends {
+                backend.address.tls = true;
+                let store = ReplicaStore::open(
+                    Arc::new(SimMedia::new()),
+                    "/tails".into(),
+                    ReplicaLimits::default(),
+                );
+                world.replicas.insert(backend.id, store.unwrap());
+            }
+        });
     }
 
     pub fn key() -> VolumeKey {
@@ -162,42 +197,36 @@ impl FakeCluster {
     }
 
     pub fn volume_now(&self) -> Volume {
-        self.0.lock().volume.clone().unwrap()
+        self.0.lock().volume()
     }
 
     pub fn back_up(&self) -> Backup {
-        let world = self.0.lock();
-        Backup {
-            volume: world.volume.clone(),
-            records: world.records.clone(),
-        }
+        Backup(self.metad().clone())
     }
 
     /// Restores the cluster from a backup. The new epoch is higher than all before.
-    pub fn restore(&self, backup: &Backup) {
-        let mut world = self.0.lock();
+    pub fn restore(&self, Backup(backup): &Backup) {
+        let world = &mut *self.0.lock();
         world.began_anew = world.began_anew.max(1_000_000) + 1_000;
-        world.records.clone_from(&backup.records);
-        world.tombstones.clear();
-        let epoch = Epoch(world.began_anew);
-        world.volume = backup
-            .volume
-            .clone()
-            .map(|volume| Volume { epoch, ..volume });
+        world.metad.edit(VOLUME, |rows| {
+            rows.records.clone_from(&backup.records);
+            rows.tombstones.clear();
+            rows.volume.clone_from(&backup.volume);
+            rows.volume.epoch = Epoch(world.began_anew);
+        });
     }
 
     /// Makes the state of a backup the present, as a rollback with a takeover does.
-    pub fn roll_back(&self, backup: &Backup) {
+    pub fn roll_back(&self, Backup(backup): &Backup) {
         let world = &mut *self.0.lock();
-        let epoch = world.volume.as_ref().unwrap().epoch.next();
-        world.rollback_epoch = epoch;
-        let abandoned = std::mem::replace(&mut world.records, backup.records.clone());
-        world.tombstones.extend(abandoned);
-        world.tail.log.segments.clear();
-        world.volume = backup.volume.clone().map(|volume| Volume {
-            epoch,
-            lease: None,
-            ..volume
+        world.rollback_epoch = world.volume().epoch.next();
+        world.metad.edit(VOLUME, |rows| {
+            let mut abandoned = std::mem::replace(&mut rows.records, backup.records.clone());
+            abandoned.retain(|id, _| !backup.records.contains_key(id));
+            rows.tombstones.extend(abandoned);
+            rows.tail.log.segments.clear();
+            rows.volume.clone_from(&backup.volume);
+            (rows.volume.epoch, rows.volume.lease) = (world.rollback_epoch, None);
         });
     }
 
@@ -212,8 +241,7 @@ impl FakeCluster {
     }
 
     pub fn set_verdict(&self, backends: &[u64], verdict: Verdict) {
-        let mut world = self.0.lock();
-        for backend in &mut world.backends {
+        for backend in &mut self.metad().backends {
             if backends.contains(&backend.id.0) {
                 backend.verdict = verdict;
             }
@@ -230,11 +258,15 @@ impl FakeCluster {
 
     /// Moves one shard of every stripe to a backend without a shard of that stripe, as a rebuild does.
     pub fn move_shard(&self, shard: usize) {
-        let mut world = self.0.lock();
-        let world = &mut *world;
-        for record in world.records.values_mut() {
+        let EditedRows {
+            world,
+            rows,
+            is_changed,
+        } = &mut self.metad();
+        *is_changed = true;
+        for record in rows.records.values_mut() {
             let taken = |id| record.shards.iter().any(|shard| shard.backend == id);
-            let free = world.backends.iter().find(|backend| !taken(backend.id));
+            let free = rows.backends.iter().find(|backend| !taken(backend.id));
             let from = record.shards[shard].backend;
             let to = free.unwrap().id;
             let stripe = qsfs_zstor::codec::Stripe::of(record).unwrap();
@@ -262,10 +294,10 @@ impl FakeCluster {
 
     /// Stored pieces that belong to no committed record.
     pub fn orphans(&self) -> usize {
-        let world = self.0.lock();
+        let EditedRows { world, rows, .. } = &self.metad();
         let placed = |(backend, key): &&(BackendId, Vec<u8>)| {
             let key = PieceKey::from_bytes(key).unwrap();
-            let record = world.records.get(&key.datafile);
+            let record = rows.records.get(&key.datafile);
             record.is_some_and(|record| {
                 record.salt == key.salt && record.shards[key.shard as usize].backend == *backend
             })
@@ -275,8 +307,8 @@ impl FakeCluster {
 
     /// Checks that every committed record has all its pieces on the right backends and that they are valid.
     pub fn check_stored(&self) {
-        let world = self.0.lock();
-        for record in world.records.values() {
+        let EditedRows { world, rows, .. } = &self.metad();
+        for record in rows.records.values() {
             let stripe = qsfs_zstor::codec::Stripe::of(record).unwrap();
             for (index, shard) in record.shards.iter().enumerate() {
                 for key in stripe.shard_keys(u32::try_from(index).unwrap()) {
@@ -287,107 +319,19 @@ impl FakeCluster {
         }
     }
 
-    fn check_epoch(world: &World, epoch: Epoch) -> Result<(), MetadError> {
-        let current = world.volume.as_ref().unwrap().epoch;
-        if epoch == current {
-            Ok(())
-        } else {
-            Err(MetadError::Fenced { current })
-        }
-    }
-
-    fn commit(
-        world: &mut World,
-        records: Vec<EncodingRecord>,
-        head: Option<Head>,
-    ) -> Result<Applied, MetadError> {
-        if records
-            .iter()
-            .any(|one| Some(one.datafile) == world.committed_by_twin)
-        {
-            return Err(MetadError::Exists("the datafile".to_owned()));
-        }
-        if let Some(head) = head {
-            let old = world.volume.as_ref().unwrap().head;
-            if head.datafile <= old.datafile || head.recover_from < old.recover_from {
-                return Err(MetadError::Invalid("the head goes back".to_owned()));
-            }
-            world.volume.as_mut().unwrap().head = head;
-        }
-        world.commits += 1;
-        for record in records {
-            assert!(
-                !world.records.contains_key(&record.datafile),
-                "committed twice"
-            );
-            world.records.insert(record.datafile, record);
-        }
-        Ok(Applied::Done)
-    }
-
-    fn apply(world: &mut World, mutation: Mutation) -> Result<Applied, MetadError> {
+    /// Notes what an accepted change does outside of metad.
+    fn follow(world: &mut World, mutation: Mutation) {
         match mutation {
-            Mutation::AcquireLease {
-                client,
-                holder,
-                takeover,
-                ..
-            } => {
-                let volume = world.volume.as_mut().unwrap();
-                if let Some(lease) = volume
-                    .lease
-                    .as_ref()
-                    .filter(|lease| lease.client != client && !takeover)
-                {
-                    return Err(MetadError::Held {
-                        holder: lease.holder.clone(),
-                        epoch: volume.epoch,
-                    });
-                }
-                volume.epoch = volume.epoch.next();
-                volume.lease = Some(Lease {
-                    client,
-                    holder,
-                    expires_ms: u64::MAX,
-                });
-                Ok(Applied::Epoch(volume.epoch))
-            }
-            Mutation::RenewLease { epoch, .. } => {
-                Self::check_epoch(world, epoch).map(|()| Applied::Done)
-            }
-            Mutation::ReleaseLease { epoch, .. } => {
-                Self::check_epoch(world, epoch)?;
-                world.volume.as_mut().unwrap().lease = None;
-                Ok(Applied::Done)
-            }
-            Mutation::CommitDatafiles {
-                epoch,
-                records,
-                head,
-                ..
-            } => {
-                Self::check_epoch(world, epoch)?;
-                Self::commit(world, records, head)
-            }
-            Mutation::ReleaseDatafiles {
-                epoch, datafiles, ..
-            } => {
-                Self::check_epoch(world, epoch)?;
-                if datafiles.len() > qsfs_proto::client::RECORDS_MAX {
-                    return Err(MetadError::Invalid("too many datafiles".to_owned()));
-                }
-                for id in datafiles {
-                    let record = world.records.remove(&id);
-                    world.tombstones.extend(record.map(|record| (id, record)));
-                    world.released.push(id);
-                }
-                Ok(Applied::Done)
-            }
-            Mutation::AbandonStripes { epoch, records, .. } => {
-                Self::check_epoch(world, epoch)?;
+            Mutation::CommitDatafiles { .. } => world.commits += 1,
+            Mutation::ReleaseDatafiles { datafiles, .. } => world.released.extend(datafiles),
+            // The agents delete the pieces at once.
+            Mutation::AbandonStripes { records, .. } => {
                 for record in records {
-                    let committed = world.records.get(&record.datafile);
-                    if committed.is_none_or(|committed| committed.salt != record.salt) {
+                    let committed = world.metad.records(VOLUME, &[record.datafile]);
+                    if committed
+                        .iter()
+                        .all(|committed| committed.salt != record.salt)
+                    {
                         world.pieces.retain(|(backend, key), _| {
                             let key = PieceKey::from_bytes(key).unwrap();
                             key.salt != record.salt
@@ -395,33 +339,12 @@ impl FakeCluster {
                         });
                     }
                 }
-                Ok(Applied::Done)
             }
-            Mutation::SetTailLog { log, .. } => Self::check_epoch(world, log.epoch).map(|()| {
-                world.tail.log = log;
-                Applied::Done
-            }),
-            Mutation::SetHandover { handover, .. } => {
-                world.tail.handover = handover;
-                Ok(Applied::Done)
-            }
-            Mutation::ReplaceRecord { epoch, mut record } => {
-                Self::check_epoch(world, epoch)?;
-                let old = &world.records[&record.datafile];
-                assert_eq!((old.version, old.epoch), (record.version, record.epoch));
-                record.version += 1;
-                world.records.insert(record.datafile, record);
-                Ok(Applied::Done)
-            }
-            Mutation::ReportShards { reports } => {
-                world.reports.extend(reports);
-                Ok(Applied::Done)
-            }
-            other => Err(MetadError::Invalid(format!("not for a mount: {other:?}"))),
+            _ => {}
         }
     }
 
-    fn reachable(&self) -> Result<parking_lot::MutexGuard<'_, World>, MetadError> {
+    fn reachable(&self) -> Result<MutexGuard<'_, World>, MetadError> {
         let world = self.0.lock();
         if world.unreachable {
             Err(MetadError::Unreachable("on purpose".to_owned()))
@@ -434,7 +357,7 @@ impl FakeCluster {
 #[async_trait]
 impl Cluster for FakeCluster {
     async fn tail(&self, _: VolumeId) -> Result<VolumeTail, MetadError> {
-        Ok(self.reachable()?.tail.clone())
+        Ok(self.reachable()?.metad.state().tail(VOLUME).unwrap())
     }
 
     async fn retention(&self, _: VolumeId) -> Result<Retention, MetadError> {
@@ -449,11 +372,11 @@ impl Cluster for FakeCluster {
     }
 
     async fn volume(&self, _: &VolumeName) -> Result<Volume, MetadError> {
-        Ok(self.reachable()?.volume.clone().unwrap())
+        Ok(self.reachable()?.volume())
     }
 
     async fn volume_by_id(&self, _: VolumeId) -> Result<Volume, MetadError> {
-        Ok(self.reachable()?.volume.clone().unwrap())
+        Ok(self.reachable()?.volume())
     }
 
     async fn records(
@@ -461,11 +384,7 @@ impl Cluster for FakeCluster {
         _: VolumeId,
         datafiles: &[DatafileId],
     ) -> Result<Vec<EncodingRecord>, MetadError> {
-        let world = self.reachable()?;
-        Ok(datafiles
-            .iter()
-            .filter_map(|id| world.records.get(id).cloned())
-            .collect())
+        Ok(self.reachable()?.metad.records(VOLUME, datafiles))
     }
 
     async fn released_record(
@@ -473,7 +392,12 @@ impl Cluster for FakeCluster {
         _: VolumeId,
         datafile: DatafileId,
     ) -> Result<Option<EncodingRecord>, MetadError> {
-        Ok(self.reachable()?.tombstones.get(&datafile).cloned())
+        Ok(self
+            .reachable()?
+            .metad
+            .state()
+            .released_record(VOLUME, datafile)
+            .unwrap())
     }
 
     async fn list_records(
@@ -490,19 +414,18 @@ impl Cluster for FakeCluster {
         if world.refuse_full_lists && (stream, after) == (None, DatafileId(0)) {
             return Err(MetadError::Unreachable("on purpose".to_owned()));
         }
-        let wanted = |record: &&EncodingRecord| stream.is_none_or(|stream| record.stream == stream);
-        Ok(world
-            .records
-            .range(after.next()..)
-            .map(|(_, record)| record)
-            .filter(wanted)
-            .take(limit as usize)
-            .cloned()
-            .collect())
+        let mut records = world
+            .metad
+            .state()
+            .records_after(VOLUME, after, usize::MAX)
+            .unwrap();
+        records.retain(|record| stream.is_none_or(|stream| record.stream == stream));
+        records.truncate(limit as usize);
+        Ok(records)
     }
 
     async fn backends(&self) -> Result<Vec<Backend>, MetadError> {
-        Ok(self.reachable()?.backends.clone())
+        Ok(self.reachable()?.metad.state().backends().unwrap())
     }
 
     async fn backend_facts(&self) -> Result<Vec<BackendFacts>, MetadError> {
@@ -515,9 +438,11 @@ impl Cluster for FakeCluster {
         shard_bytes: u64,
     ) -> Result<PlacementAnswer, MetadError> {
         let world = self.reachable()?;
-        let policy = world.volume.as_ref().unwrap().policy;
-        let up = world
-            .backends
+        let (policy, backends) = (
+            world.volume().policy,
+            world.metad.state().backends().unwrap(),
+        );
+        let up = backends
             .iter()
             .filter(|backend| backend.verdict == Verdict::Up);
         let candidates: Vec<Candidate> = up
@@ -555,7 +480,10 @@ impl Cluster for FakeCluster {
         if commit && world.refuse_commits {
             return Err(MetadError::NoQuorum("on purpose".to_owned()));
         }
-        let applied = Self::apply(&mut world, mutation);
+        let applied = world.metad.mutate(mutation.clone());
+        if applied.is_ok() {
+            Self::follow(&mut world, mutation);
+        }
         if commit && world.lose_commit_answers > 0 {
             world.lose_commit_answers -= 1;
             return Err(MetadError::Unknown("on purpose".to_owned()));
@@ -613,9 +541,8 @@ impl PieceStore for FakeBackend {
     async fn tail(&self, _: &[u8], request: &[u8]) -> Result<Bytes, ClientError> {
         self.admit(true).await?;
         let world = self.world.lock();
-        let volume = world.volume.as_ref().unwrap().id;
         Ok(protocol::encode(
-            &world.replicas[&self.id].handle(volume, protocol::decode(request).unwrap()),
+            &world.replicas[&self.id].handle(VOLUME, protocol::decode(request).unwrap()),
         ))
     }
 
@@ -660,8 +587,8 @@ impl Connector for FakeCluster {
 
 /// The backends that hold shards of committed records.
 pub fn used_backends(cluster: &FakeCluster) -> BTreeSet<u64> {
-    let world = cluster.0.lock();
-    world
+    cluster
+        .metad()
         .records
         .values()
         .flat_map(|record| record.shards.iter().map(|shard| shard.backend.0))

@@ -12,6 +12,7 @@ use qsfs_fs::filesystem::Caller;
 use qsfs_fs::filesystem::testing::MemoryStore;
 use qsfs_fs::filesystem::{FileSystem, FileSystemOptions};
 use qsfs_fs::namespace::Namespace;
+use qsfs_wait::block_until;
 use std::collections::BTreeSet;
 use std::fs;
 use std::io::{Read, Seek, SeekFrom, Write};
@@ -100,14 +101,6 @@ impl Drop for Mounted {
     }
 }
 
-fn until(what: &str, mut holds: impl FnMut() -> bool) {
-    let deadline = Instant::now() + Duration::from_secs(60);
-    while !holds() {
-        assert!(Instant::now() < deadline, "timed out waiting until {what}");
-        std::thread::sleep(Duration::from_millis(5));
-    }
-}
-
 fn run(command: &mut Command) -> String {
     let output = command.output().unwrap();
     assert!(
@@ -128,14 +121,10 @@ fn a_sync_that_hangs_holds_up_only_syncs_and_answers_no_later_one() {
     let files: Vec<_> = (0..3 * WORKER_THREADS).map(create).collect();
     std::thread::scope(|scope| {
         let disk = mounted.store.disk.lock();
-        let deadline = Instant::now() + Duration::from_secs(60);
         let mut callers = Vec::new();
         for file in &files {
             callers.push(scope.spawn(|| file.sync_all().unwrap()));
-            while syncs() == 0 {
-                assert!(Instant::now() < deadline, "no sync begins");
-                std::thread::yield_now();
-            }
+            block_until("a sync begins", || syncs() > 0);
             fs::write(mounted.path.join("other"), "text").unwrap();
         }
         assert!(syncs() == 1 && !callers.iter().any(|caller| caller.is_finished()));

@@ -6,6 +6,9 @@
 //! - [`testing`]: sample state for tests of this crate and of the crates that use it
 
 mod compat;
+mod fake_metad;
+#[doc(hidden)]
+pub mod internal;
 pub mod placement;
 pub mod plan;
 pub mod state;

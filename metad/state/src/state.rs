@@ -40,6 +40,7 @@ mod tails;
 mod time_correction;
 pub mod tokens;
 pub mod tombstones;
+pub(crate) mod volume_rows;
 pub mod volumes;
 
 #[cfg(test)]

@@ -102,13 +102,7 @@ impl Default for MemoryCluster {
 impl MemoryCluster {
     /// A cluster with a 2+2 volume and one agent per location with two backends each (ids 1 to 4).
     pub fn new() -> Self {
-        let mut cluster = Self {
-            kv: MemoryKv::default(),
-            now_ms: 1_000,
-            sequence: 0,
-            log: Vec::new(),
-        };
-        cluster.internal(genesis()).unwrap();
+        let mut cluster = Self::empty();
         for location in ["loc1", "loc2"] {
             let agent = cluster.register_agent(location, "n1");
             for namespace in ["a", "b"] {
@@ -123,6 +117,17 @@ impl MemoryCluster {
             settings: VolumeSettings::default(),
         };
         cluster.mutate(created).unwrap();
+        cluster
+    }
+
+    pub(crate) fn empty() -> Self {
+        let mut cluster = Self {
+            kv: MemoryKv::default(),
+            now_ms: 1_000,
+            sequence: 0,
+            log: Vec::new(),
+        };
+        cluster.internal(genesis()).unwrap();
         cluster
     }
 

@@ -3,6 +3,7 @@
 use super::*;
 use qsfs_proto::api::Member;
 use qsfs_proto::client::Timing;
+use qsfs_wait::until;
 
 /// A small change that is easy to count.
 async fn add_token(cluster: &Cluster, number: u8) {
@@ -84,16 +85,12 @@ async fn heals_after(damage: impl Fn(&Node), comes: Comes) {
     damage(&cluster.nodes[hurt]);
     add_token(&cluster, 20).await;
     cluster.nodes[hurt].restart();
-    let deadline = Instant::now() + DEADLINE;
-    loop {
-        let found = member(&cluster, &address).await;
+    until("it has come back", async || {
         let expected = |m: &Member| (m.id != old) == (comes == Comes::AsAnother);
-        if found.is_some_and(|m| expected(&m) && m.voter && m.healthy) {
-            break;
-        }
-        assert!(Instant::now() < deadline, "it did not come back");
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+        let found = member(&cluster, &address).await;
+        found.is_some_and(|m| expected(&m) && m.voter && m.healthy)
+    })
+    .await;
     assert_eq!(
         cluster.client.members().await.unwrap().len(),
         3,

@@ -9,6 +9,7 @@ use qsfs_proto::api::{Intent, Secret};
 use qsfs_proto::ca::CertificateAuthority;
 use qsfs_proto::identity::{Identity, KeyRequest};
 use qsfs_proto::raft::{RaftCallError, RaftPeer, RaftRpc};
+use qsfs_wait::until;
 use qsfs_zstor::id::MetadId;
 
 fn denied<T: std::fmt::Debug>(ended: Result<T, MetadError>, naming: &str) {
@@ -270,11 +271,7 @@ async fn a_metad_speaks_in_its_own_name_and_a_removed_one_not_at_all() {
         mut nodes, client, ..
     } = cluster;
     nodes[(leader + 1) % 3].kill();
-    let deadline = Instant::now() + DEADLINE;
-    while client.remove_member(gone).await.is_err() {
-        assert!(Instant::now() < deadline, "it is removed");
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
+    until("it is removed", async || client.remove_member(gone).await).await;
     let identity = authority.issue(Role::Metad, &gone.to_string()).unwrap();
     let peer = RaftPeer::new(target, &nodes[leader].address, &identity).unwrap();
     // The leader stays, however new the term in the vote request.
@@ -398,12 +395,11 @@ async fn a_second_machine_does_not_become_an_agent_that_runs() {
     assert!(renewed.is_ok(), "{renewed:?}");
     // Once the first machine is gone, another one may replace it, and the refused token is still valid.
     drop(first);
-    let deadline = Instant::now() + DEADLINE;
-    while let Err(error) = second().await {
-        assert!(matches!(error, MetadError::Exists(_)), "{error}");
-        assert!(Instant::now() < deadline, "it is let in");
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
+    until("it is let in", async || {
+        let joined = second().await;
+        joined.inspect_err(|error| assert!(matches!(error, MetadError::Exists(_)), "{error}"))
+    })
+    .await;
 }
 
 /// The volume needs all four backends, but all could be drained one after the other.

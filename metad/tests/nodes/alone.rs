@@ -14,7 +14,7 @@ async fn a_node_that_is_alone_knows_what_was_agreed_on_before_all_were_killed() 
     let of = &nodes.nodes[0];
     let applied = of.applied();
     let log = of.dir.join("log");
-    until("what is agreed on is not noted", || {
+    until("what is agreed on is not noted", async || {
         let noted = durable_end::load(&DiskMedia, &log).ok();
         let agreed = noted.and_then(|note| note.committed);
         agreed.is_some_and(|agreed| agreed.index >= applied)

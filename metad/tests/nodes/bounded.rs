@@ -25,13 +25,13 @@ fn bytes_in(dir: &Path, wanted: &str) -> u64 {
 /// Repeats a check, because a snapshot that is due takes a moment.
 async fn stays_within(node: &Node, sizes: &Sizes) {
     let dir = node.dir.clone();
-    let within = move || {
+    let within = async move || {
         let snapshot = bytes_in(&dir.join("snapshot"), "snap");
         let log = bytes_in(&dir.join("log"), "log");
         // What is due, what is kept after a snapshot, and partly needed segments: at both ends, and the current one.
         log <= snapshot_due_at(sizes, snapshot) + sizes.kept.bytes + 3 * sizes.segment_bytes
     };
-    until("the log outgrows its bound", within).await;
+    until("the log is within its bound", within).await;
 }
 
 /// More than an entry of this test costs.

@@ -8,21 +8,19 @@ async fn leave_behind(nodes: &mut Nodes) -> usize {
     let late = (leader + 1) % nodes.nodes.len();
     let had = nodes.nodes[late].applied();
     nodes.nodes[late].kill();
-    let deadline = Instant::now() + DEADLINE;
-    loop {
+    until("the log is cut", async || {
         nodes.grow(40).await;
         let leader = nodes.leader().await;
-        if nodes.nodes[leader].purged() > had {
-            return late;
-        }
-        assert!(Instant::now() < deadline, "the log is not cut");
-    }
+        nodes.nodes[leader].purged() > had
+    })
+    .await;
+    late
 }
 
 async fn catches_up(nodes: &Nodes, late: usize) {
     let leader = nodes.leader().await;
     let newest = nodes.nodes[leader].applied();
-    until("it does not catch up", || {
+    until("it does not catch up", async || {
         nodes.nodes[late].applied() >= newest
     })
     .await;
@@ -79,7 +77,7 @@ async fn a_node_that_ends_anywhere_while_a_snapshot_is_taken_in_comes_back() {
         nodes.nodes[late].start().await.unwrap();
         let leader = nodes.leader().await;
         let newest = nodes.nodes[leader].applied();
-        until("it neither dies nor catches up", || {
+        until("it neither dies nor catches up", async || {
             let node = &nodes.nodes[late];
             node.switch.is_dead() || node.applied() >= newest
         })

@@ -26,7 +26,7 @@ async fn a_node_whose_log_lost_its_end_does_not_take_part_with_it() {
         nodes.grow(4).await;
         nodes.agree().await;
         let log = nodes.nodes[of].dir.join("log");
-        until("the newest entry is not noted", || {
+        until("the newest entry is not noted", async || {
             let newest = nodes.nodes[of].node().log().bounds().1;
             durable_end::load(&DiskMedia, &log).is_ok_and(|note| note.newest == newest)
         })

@@ -110,7 +110,7 @@ async fn a_running_node_takes_no_entry_that_it_does_not_know_and_all_of_them_aft
     let network = nodes.leader().await;
     let others: Vec<_> = (0..3).filter(|at| *at != late).collect();
     // It applies the known entries in its log once the leader tells it the commit index, and the others continue.
-    until("it does not apply what it knows", || {
+    until("it does not apply what it knows", async || {
         let metrics = nodes.nodes[late].node().consensus().raft().metrics();
         let running = metrics.borrow().running_state.is_ok();
         running && made(&nodes.nodes[late]) > 0

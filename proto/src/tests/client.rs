@@ -1,6 +1,6 @@
 //! The client finds the leader, applies each mutation once, and returns the right error.
 
-use super::fake_metad::{TIMING, TestCluster, TestNode, admin, client_as, revoke, volume};
+use super::scripted_node::{TIMING, TestCluster, TestNode, admin, client_as, revoke, volume};
 use crate::api::{AgentOrder, AgentReport, Applied, ClusterSettings, MetadError, Role};
 use crate::client::MetadClient;
 use crate::join::{Joiner, join};

@@ -1,6 +1,6 @@
 //! Peers that never answer, answer garbage, or stop responding at any point. Every call ends, and with the right error.
 
-use super::fake_metad::{TIMING, Tamper, TestCluster, TestNode, revoke};
+use super::scripted_node::{TIMING, Tamper, TestCluster, TestNode, revoke};
 use crate::api::{MetadError, Role};
 use crate::client::{MetadClient, Timing};
 use crate::identity::Identity;

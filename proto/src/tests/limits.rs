@@ -1,7 +1,7 @@
 //! Limits of a node on its clients. Each test reaches a limit with a hostile client over TLS, while another client is
 //! still served.
 
-use super::fake_metad::{TestCluster, TestNode, admin, client_as, revoke};
+use super::scripted_node::{TestCluster, TestNode, admin, client_as, revoke};
 use crate::api::{MetadError, Mutation, Role};
 use crate::channel::{connect, versioned};
 use crate::identity::Identity;
@@ -205,7 +205,7 @@ async fn a_stream_of_mutations_is_read_no_faster_than_it_is_answered() {
         request: pb::MutateRequest {
             id: id(sequence).to_wire(),
             mutation: Mutation::ReleaseDatafiles {
-                volume: super::fake_metad::volume(1).id,
+                volume: super::scripted_node::volume(1).id,
                 epoch: qsfs_zstor::id::Epoch(1),
                 datafiles: (0..1_000)
                     .map(|n| qsfs_zstor::id::DatafileId(n << 50))

@@ -1,6 +1,6 @@
 //! Nodes of an older version, which does not support streams of calls.
 
-use super::fake_metad::{TIMING, revoke};
+use super::scripted_node::{TIMING, revoke};
 use crate::api::Applied;
 use crate::client::MetadClient;
 use crate::dial::{ByteStream, Dial};

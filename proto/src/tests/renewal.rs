@@ -1,6 +1,6 @@
 //! Certificates that expire while processes run: they are renewed without a failed call, and expired ones are refused.
 
-use super::fake_metad::{TestCluster, TestNode, client_as, revoke, volume};
+use super::scripted_node::{TestCluster, TestNode, client_as, revoke, volume};
 use crate::api::{MetadError, Role};
 use crate::ca::CertificateAuthority;
 use crate::clock;
@@ -14,25 +14,18 @@ use crate::renewal::{
 };
 use async_trait::async_trait;
 use bytes::Bytes;
+use qsfs_wait::until;
 use qsfs_zstor::id::{AgentId, ClusterId, MetadId};
 use std::fs;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
 const DEADLINE: Duration = Duration::from_secs(60);
 /// Lifetime of the certificates. A third of it is left for the renewal, also on a busy machine.
 const LIFE: Duration = Duration::from_secs(8);
-
-async fn until(what: &str, is: impl Fn() -> bool) {
-    let deadline = Instant::now() + DEADLINE;
-    while !is() {
-        assert!(Instant::now() < deadline, "not in time: {what}");
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
-}
 
 /// Signs with the CA key, as metad nodes do. It can be made to fail.
 struct CaSigner {
@@ -124,12 +117,12 @@ async fn certificates_are_renewed_under_load_without_a_failed_call() {
     }
     assert_eq!(cluster.applied() as u64, calls, "none was sent twice");
     // The callback runs after the new certificate is in use.
-    until("all are told of", || {
+    until("all are told of", async || {
         told.load(Ordering::SeqCst) == agent.generation()
     })
     .await;
     // The certificate in use is also saved, and the identity is unchanged.
-    until("it is kept", || {
+    until("it is kept", async || {
         Identity::load(&place).is_ok_and(|kept| kept == agent.current())
     })
     .await;
@@ -226,13 +219,13 @@ async fn failures_are_retried_and_a_manual_renewal_is_used() {
     let running = tokio::spawn(renewal.run(|_| {}, stop.clone()));
     // Every renewal fails until the certificate has expired. Then an operator saves a new one.
     let end = agent.current().expires_ms().unwrap();
-    until("the certificate ends", || clock::now_ms() > end).await;
+    until("the certificate ends", async || clock::now_ms() > end).await;
     assert_eq!(agent.generation(), 0);
     let by_hand = cluster.ca.issue_for(Role::Agent, "loc1/n1", LIFE).unwrap();
     by_hand.save(&place).unwrap();
-    until("it is taken over", || agent.current() == by_hand).await;
+    until("it is taken over", async || agent.current() == by_hand).await;
     signer.refuses.store(false, Ordering::SeqCst);
-    until("it renews itself again", || agent.generation() > 1).await;
+    until("it renews itself again", async || agent.generation() > 1).await;
     stop.cancel();
     running.await.unwrap();
 }
@@ -258,7 +251,7 @@ async fn a_renewal_does_not_replace_a_saved_certificate_of_another_name() {
         "",
     );
     let running = tokio::spawn(renewal.run(|_| {}, stop.clone()));
-    until("it renews itself twice", || client.generation() > 1).await;
+    until("it renews itself twice", async || client.generation() > 1).await;
     stop.cancel();
     running.await.unwrap();
     assert!(Identity::load(&place).unwrap() == narrow);
@@ -276,9 +269,9 @@ async fn a_certificate_that_cannot_be_saved_is_used_and_saved_later() {
     let stop = CancellationToken::new();
     let renewal = Renewal::new(agent.clone(), store, signer, "");
     let running = tokio::spawn(renewal.run(|_| {}, stop.clone()));
-    until("it is in use", || agent.generation() > 0).await;
+    until("it is in use", async || agent.generation() > 0).await;
     fs::rename(&moved, &place).unwrap();
-    until("it is kept", || {
+    until("it is kept", async || {
         Identity::load(&place).is_ok_and(|kept| kept == agent.current())
     })
     .await;

@@ -1,7 +1,7 @@
 //! Makes every request with every role over TLS. A new kind of request does not compile without an entry here, and a
 //! new RPC fails the test.
 
-use super::fake_metad::{TestCluster, TestNode, volume};
+use super::scripted_node::{TestCluster, TestNode, volume};
 use crate::api::{
     BackendAddress, ClientReport, ClusterSettings, Intent, MetadError, Mutation, Role, ShardReport,
     VolumeSettings,

@@ -1,6 +1,6 @@
 //! The server allows only permitted requests, and no client can block the others.
 
-use super::fake_metad::{TestCluster, TestNode, admin, client_as, revoke, volume};
+use super::scripted_node::{TestCluster, TestNode, admin, client_as, revoke, volume};
 use crate::api::{ClientReport, MetadError, Mutation, Role, ShardReport};
 use crate::channel::{connect, versioned};
 use crate::raft::{RaftCallError, RaftPeer, RaftRpc};

@@ -1,6 +1,6 @@
 //! Links that are slower than the deadlines of a fast network allow, and connections that die silently.
 
-use super::fake_metad::{TIMING, TestCluster, TestNode, revoke};
+use super::scripted_node::{TIMING, TestCluster, TestNode, revoke};
 use crate::api::Role;
 use crate::client::{MetadClient, Timing};
 use crate::raft::{RaftPeer, RaftRpc};

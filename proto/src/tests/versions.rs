@@ -1,6 +1,6 @@
 //! A process with an adjacent protocol version is answered. The error for other versions says what to upgrade first.
 
-use super::fake_metad::{TestCluster, TestNode};
+use super::scripted_node::{TestCluster, TestNode};
 use crate::api::{MetadError, Role};
 use crate::channel::connect;
 use crate::query::Query;

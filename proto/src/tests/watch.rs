@@ -1,6 +1,6 @@
 //! Watches across several nodes: events are ordered, complete and not repeated, and a final error names the reason.
 
-use super::fake_metad::{TIMING, TestCluster, TestNode, admin, client_as, volume};
+use super::scripted_node::{TIMING, TestCluster, TestNode, admin, client_as, volume};
 use crate::api::{MetadError, Role};
 use crate::client::{MetadClient, WatchStream};
 use crate::server::ConnectionSlots;

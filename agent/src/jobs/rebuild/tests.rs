@@ -43,7 +43,7 @@ async fn a_lost_shard_is_rebuilt_identically_and_its_new_backend_recorded() {
         assert_eq!(now.shards[shard as usize].backend, BackendId(6));
         assert_eq!(now.version, 1);
         assert!(
-            bench.metad.reports.lock().is_empty(),
+            bench.metad.reports().is_empty(),
             "an unreachable backend is not reported"
         );
     }
@@ -59,7 +59,7 @@ async fn damaged_pieces_of_other_shards_are_avoided_and_reported() {
     let outcome = rebuild(&bench, &bench.job(&record, 0, 6)).await;
     assert!(matches!(outcome, JobOutcome::Rebuilt { .. }), "{outcome:?}");
     assert_eq!(bench.backends[6].snapshot(), lost);
-    let reports = bench.metad.reports.lock().clone();
+    let reports = bench.metad.reports();
     assert_eq!(reports.len(), 1);
     assert_eq!((reports[0].shard, reports[0].backend), (2, BackendId(2)));
     assert_eq!(reports[0].state, ShardState::Corrupt);
@@ -111,14 +111,9 @@ async fn a_corrupt_shard_is_rebuilt_in_place() {
     let whole = bench.backends[1].snapshot();
     bench.backends[1].flip(0);
     bench.backends[1].lose(3);
-    bench
-        .metad
-        .records
-        .lock()
-        .get_mut(&(record.volume, record.datafile))
-        .unwrap()
-        .shards[1]
-        .state = ShardState::Corrupt;
+    let mut marked = record.clone();
+    marked.shards[1].state = ShardState::Corrupt;
+    bench.metad.put_record(&marked);
     let outcome = rebuild(&bench, &bench.job(&record, 1, 1)).await;
     assert!(matches!(outcome, JobOutcome::Rebuilt { .. }), "{outcome:?}");
     assert_eq!(bench.backends[1].snapshot(), whole);
@@ -138,15 +133,12 @@ async fn false_reports_of_all_shards_end_in_a_healthy_record() {
         .iter()
         .map(|backend| backend.snapshot())
         .collect();
-    for reported in bench.metad.records.lock().values_mut() {
-        for (shard, state) in reported
-            .shards
-            .iter_mut()
-            .zip([ShardState::Missing, ShardState::Corrupt].repeat(3))
-        {
-            shard.state = state;
-        }
+    let mut marked = record.clone();
+    let states = [ShardState::Missing, ShardState::Corrupt].repeat(3);
+    for (shard, state) in marked.shards.iter_mut().zip(states) {
+        shard.state = state;
     }
+    bench.metad.put_record(&marked);
     // The first shard is really lost, and only marked shards are left to rebuild it from.
     bench.backends[0].values.lock().clear();
     for shard in 0..6 {
@@ -195,7 +187,7 @@ async fn an_intact_shard_of_another_attempt_is_detected_by_its_hash() {
     let outcome = rebuild(&bench, &bench.job(&record, 0, 6)).await;
     assert!(matches!(outcome, JobOutcome::Rebuilt { .. }), "{outcome:?}");
     assert_eq!(bench.backends[6].snapshot(), lost);
-    assert_eq!(bench.metad.reports.lock()[0].shard, 2);
+    assert_eq!(bench.metad.reports()[0].shard, 2);
 }
 
 #[tokio::test]
@@ -332,7 +324,7 @@ async fn a_retry_fetches_only_the_missing_rows_also_after_a_restart() {
 #[tokio::test]
 async fn the_pieces_of_a_failed_rebuild_are_deleted_when_their_datafile_is_released() {
     let (bench, rebuilder, _) = interrupted().await;
-    bench.metad.records.lock().clear();
+    bench.metad.edit_records(|records| records.clear());
     *bench.metad.away.lock() = true;
     rebuilder.tidy_up().await;
     assert_eq!(bench.backends[6].len(), 4);
@@ -356,7 +348,7 @@ async fn a_wrong_distant_shard_is_found_although_rows_use_different_sources() {
     }
     succeed(&rebuilder(&bench), &bench.job(&record, 0, 6)).await;
     assert_eq!(bench.backends[6].snapshot(), bench.backends[0].snapshot());
-    assert_eq!(bench.metad.reports.lock()[0].shard, 2);
+    assert_eq!(bench.metad.reports()[0].shard, 2);
 }
 
 #[tokio::test]
@@ -392,7 +384,7 @@ async fn a_released_datafile_is_not_rebuilt() {
     let bench = Bench::new(7);
     let record = bench.commit(1, "4+2", OBJECT_BYTES).await;
     let job = bench.job(&record, 0, 6);
-    bench.metad.records.lock().clear();
+    bench.metad.edit_records(|records| records.clear());
     assert!(error(rebuild(&bench, &job).await).contains("released"));
     assert_eq!(bench.backends[6].len(), 0);
 }
@@ -405,9 +397,7 @@ async fn a_deletion_removes_only_the_keys_of_the_shard_and_can_be_repeated() {
     let rebuilder = rebuilder(&bench);
     bench
         .metad
-        .records
-        .lock()
-        .remove(&(record.volume, record.datafile));
+        .edit_records(|records| records.remove(&record.datafile));
     let before = bench.backends[3].len();
     for _ in 0..2 {
         assert_eq!(

@@ -1,6 +1,7 @@
 #![expect(clippy::unwrap_used, reason = "tests")]
 use super::*;
-use crate::testing::{Bench, eventually};
+use crate::testing::Bench;
+use qsfs_wait::until;
 
 const OBJECT_BYTES: u64 = 200_000;
 
@@ -47,7 +48,7 @@ impl Running {
     async fn scrub(&self) {
         let before = self.progress.lock().last_scrub_ms;
         self.orders.send(()).await.unwrap();
-        eventually("the end of a scrub", || {
+        until("the end of a scrub", async || {
             (self.progress.lock().last_scrub_ms > before).then_some(())
         })
         .await;
@@ -71,7 +72,7 @@ async fn a_scrub_reports_flipped_bits_and_lost_pieces() {
     bench.backends[2].lose(3 * pieces);
     let running = start(&bench, 2, tempfile::tempdir().unwrap());
     running.scrub().await;
-    let reports = bench.metad.reports.lock().clone();
+    let reports = bench.metad.reports();
     let found: Vec<(u64, u32, ShardState)> = reports
         .iter()
         .map(|report| (report.datafile.0, report.shard, report.state))
@@ -89,7 +90,7 @@ async fn a_scrub_reports_flipped_bits_and_lost_pieces() {
     let data = running.stop().await;
     // The end of the scrub was saved.
     let running = start(&bench, 2, data);
-    eventually("the cursor", || {
+    until("the cursor", async || {
         (running.progress.lock().last_scrub_ms > 0).then_some(())
     })
     .await;
@@ -115,13 +116,13 @@ async fn an_unreachable_backend_is_not_reported_as_damaged() {
     *bench.backends[2].away.lock() = true;
     let running = start(&bench, 2, tempfile::tempdir().unwrap());
     running.orders.send(()).await.unwrap();
-    eventually("a scrub", || running.progress.lock().pass_bytes).await;
+    until("a scrub", async || running.progress.lock().pass_bytes).await;
     *bench.backends[2].away.lock() = false;
-    eventually("the end of the scrub", || {
+    until("the end of the scrub", async || {
         (running.progress.lock().last_scrub_ms > 0).then_some(())
     })
     .await;
-    assert!(bench.metad.reports.lock().is_empty());
+    assert!(bench.metad.reports().is_empty());
     running.stop().await;
 }
 
@@ -134,9 +135,7 @@ async fn a_sweep_deletes_only_old_orphans_of_known_volumes() {
     let shard = bench.backends[0].len() / 3;
     bench
         .metad
-        .records
-        .lock()
-        .retain(|key, _| key.1 == DatafileId(2));
+        .edit_records(|records| records.retain(|id, _| *id == DatafileId(2)));
     bench.backends[0]
         .set(b"foreign", Bytes::from_static(b"x"))
         .await

@@ -15,7 +15,7 @@ use qsfs_volume::testing::sessions::{parts, soon, sync, write};
 async fn fsck_finds_journals_and_data_of_two_histories() {
     let cluster = FakeCluster::new("4+4", 1, 2);
     cluster.host_tails();
-    cluster.0.lock().tail.fsync = FsyncMode::Remote;
+    cluster.metad().tail.fsync = FsyncMode::Remote;
     let base = tempfile::tempdir().unwrap();
     let begin = async |client: u8, read_only| {
         let parts = SessionParts {

@@ -16,11 +16,11 @@ use qsfs_volume::session::{Session, SessionParts};
 use qsfs_volume::store::layout::StateDir;
 use qsfs_volume::testing::FakeCluster;
 use qsfs_volume::testing::sessions::{begin, contents, kill, parts, read, soon, sync, write};
+use qsfs_wait::until;
 use qsfs_zstor::id::Epoch;
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 
 /// A writer that was killed with unpushed changes. `changed` and `moved` (8 MB each) are on the backends except for a
 /// few bytes.
@@ -95,7 +95,7 @@ impl Killed {
         sync(&session).await.unwrap();
         write(&session, "theirs", &[5; 100]);
         sync(&session).await.unwrap();
-        wait_until("the space is given back", || {
+        until("the space is given back", async || {
             !self.cluster.0.lock().released.is_empty()
         })
         .await;
@@ -144,14 +144,6 @@ fn names(unpushed: &Unpushed) -> Vec<&str> {
 fn export(unpushed: &Unpushed, target: &Path) -> Exported {
     let runtime = tokio::runtime::Handle::current();
     tokio::task::block_in_place(|| unpushed.export(target, &runtime))
-}
-
-async fn wait_until(what: &str, condition: impl Fn() -> bool) {
-    let deadline = soon();
-    while !condition() {
-        assert!(Instant::now() < deadline, "{what}");
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
 }
 
 /// Another client had removed the files meanwhile. Their contents existed only in the state directory of the first

@@ -9,6 +9,7 @@ use crate::testing::{FakeCluster, Trouble};
 use async_trait::async_trait;
 use qsfs_fs::namespace::FileExtent;
 use qsfs_proto::api::Backend;
+use qsfs_wait::until;
 use qsfs_zdb::client::ClientError;
 use qsfs_zstor::codec::{
     CHUNK_BYTES, ChunkSealer, ObjectHeader, ObjectIds, PIECE_BYTES, ShardHashes, Stripe,
@@ -63,7 +64,7 @@ fn store_in_chunks(cluster: &FakeCluster, bytes: usize, chunk_bytes: u32) -> (Ve
         }
     }
     let record = stripe.record(&hashes.all().unwrap(), &backends).unwrap();
-    world.records.insert(ID, record);
+    world.metad.put_record(&record);
     (plain, stripe)
 }
 
@@ -84,14 +85,6 @@ fn whole(plain: &[u8]) -> [FileExtent; 1] {
     }]
 }
 
-async fn until(holds: impl Fn() -> bool) {
-    let deadline = Instant::now() + Duration::from_secs(60);
-    while !holds() {
-        assert!(Instant::now() < deadline);
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
-}
-
 async fn read_all(fetcher: &Arc<Fetcher>, plain: &[u8]) {
     for (index, part) in (0_u64..).zip(plain.chunks(1 << 20)) {
         let read = fetcher.read(ID, index << 20, part.len().try_into().unwrap());
@@ -106,7 +99,10 @@ async fn what_was_read_ahead_is_not_fetched_again() {
     let fetcher = fetcher(&cluster, cluster.clone()).await;
     let reader = Arc::new(ReaderPosition::new(0, Instant::now()));
     fetcher.prefetch_for(&reader, &whole(&plain));
-    until(|| fetcher.bytes_in_memory() >= plain.len()).await;
+    until("the fetch has come this far", async || {
+        fetcher.bytes_in_memory() >= plain.len()
+    })
+    .await;
     cluster.set_trouble(&[1, 2, 3, 4, 5, 6], Some(Trouble::Down));
     read_all(&fetcher, &plain).await;
     let pieces = fetcher.counters().pieces.load(Ordering::Relaxed);
@@ -156,7 +152,10 @@ async fn a_waiting_read_overtakes_read_ahead() {
     fetcher.object(ID).await.unwrap();
     let reader = Arc::new(ReaderPosition::new(0, Instant::now()));
     fetcher.prefetch_for(&reader, &whole(&plain));
-    until(|| fetcher.counters().pieces.load(Ordering::Relaxed) > 1).await;
+    until("the fetch has come this far", async || {
+        fetcher.counters().pieces.load(Ordering::Relaxed) > 1
+    })
+    .await;
     let read = fetcher.read(ID, 38 << 20, 100).await.unwrap();
     assert!(read == plain[38 << 20..][..100]);
     assert_eq!(fetcher.counters().reconstructed.load(Ordering::Relaxed), 0);
@@ -184,7 +183,10 @@ async fn backends_that_return_are_read_although_metad_is_still_away() {
     cluster.set_trouble(&all, Some(Trouble::Down));
     cluster.0.lock().unreachable = true;
     let come_back = async {
-        until(|| fetcher.counters().pieces.load(Ordering::Relaxed) > 12).await;
+        until("the fetch has come this far", async || {
+            fetcher.counters().pieces.load(Ordering::Relaxed) > 12
+        })
+        .await;
         cluster.set_trouble(&all, None);
     };
     tokio::join!(read_all(&fetcher, &plain), come_back);
@@ -323,7 +325,7 @@ async fn a_piece_is_wanted_only_until_the_first_use_of_its_groups() {
     };
     fetcher.prefetch_for(&reader, &[extent(0, 5_000), extent(1 << 30, 0)]);
     let is_wanted = || fetcher.pieces.schedule.lock().has_reader(&object);
-    until(is_wanted).await;
+    until("the reader is known", async || is_wanted()).await;
     reader.advance(100, Instant::now());
     // A read makes the schedule take a step.
     fetcher.read(ID, 6_000_000, 1).await.unwrap();
@@ -337,7 +339,7 @@ async fn chunks_in_memory_stay_right_when_a_datafile_gets_another_chunk_size() {
     let fetcher = fetcher(&cluster, cluster.clone()).await;
     fetcher.read(ID, CHUNK_BYTES.into(), 100).await.unwrap();
     store(&cluster, plain.len());
-    let record = cluster.0.lock().records[&ID].clone();
+    let record = cluster.metad().records[&ID].clone();
     fetcher.load_object_of(record).await.unwrap();
     let read = fetcher
         .read(ID, DATA_CHUNK_BYTES.into(), 100)

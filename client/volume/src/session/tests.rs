@@ -83,20 +83,16 @@ async fn any_m_shards_may_be_gone_corrupt_or_dead_and_are_reported() {
     cluster.lose_shards(&[1]);
     cluster.rot_shard(2);
     assert!(read(&session, "a").await.unwrap() == data);
-    let deadline = Instant::now() + Duration::from_secs(20);
-    loop {
-        let reports = cluster.0.lock().reports.clone();
-        let has = |shard, state| {
-            reports
-                .iter()
-                .any(|report| report.shard == shard && report.state == state)
-        };
-        if has(1, ShardState::Missing) && has(2, ShardState::Corrupt) {
-            break;
-        }
-        assert!(Instant::now() < deadline, "{reports:?}");
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
+    let is_reported = |shard, state| {
+        let reports = &cluster.0.lock().metad.reports;
+        reports
+            .iter()
+            .any(|report| report.shard == shard && report.state == state)
+    };
+    until("both shards are reported", async || {
+        is_reported(1, ShardState::Missing) && is_reported(2, ShardState::Corrupt)
+    })
+    .await;
     // With one shard too few, reading fails with the reason and does not hang.
     session.evict_all();
     cluster.lose_shards(&[3]);
@@ -118,19 +114,13 @@ async fn a_shard_that_moved_is_looked_for_once_and_not_reported() {
     session.evict_all();
     assert!(read(&session, "a").await.unwrap() == data);
     cluster.move_shard(1);
-    let deadline = soon();
-    loop {
+    until("it is read at its new place", async || {
         let reconstructed = session.report().reconstructed;
         session.evict_all();
         assert!(read(&session, "a").await.unwrap() == data);
-        if session.report().reconstructed == reconstructed {
-            break;
-        }
-        assert!(
-            Instant::now() < deadline,
-            "it is never read at its new place"
-        );
-    }
+        session.report().reconstructed == reconstructed
+    })
+    .await;
     assert_eq!(session.report().shards_reported, 0);
     session.stop().await;
 }
@@ -177,9 +167,9 @@ async fn a_sync_waits_for_re_silver_that_is_under_way() {
     let re_silver = async {
         loop {
             tokio::time::sleep(Duration::from_millis(20)).await;
-            let mut world = cluster.0.lock();
-            if world.volume.as_ref().unwrap().head.datafile > DatafileId(0) {
-                for record in world.records.values_mut() {
+            let mut rows = cluster.metad();
+            if rows.volume.head.datafile > DatafileId(0) {
+                for record in rows.records.values_mut() {
                     for (shard, backend) in record.shards.iter_mut().zip(1..) {
                         shard.backend = qsfs_zstor::id::BackendId(backend);
                     }
@@ -216,7 +206,7 @@ async fn real_backends_hold_what_is_pushed() {
     let servers = CancellationToken::new();
     let media: Arc<dyn Media> = Arc::new(qsfs_disk::media::SimMedia::new());
     let mut engines = Vec::new();
-    let count = cluster.0.lock().backends.len();
+    let count = cluster.metad().backends.len();
     for at in 0..count {
         let options = qsfs_zdb::engine::EngineOptions {
             media: Arc::clone(&media),
@@ -226,7 +216,7 @@ async fn real_backends_hold_what_is_pushed() {
         let engine = Arc::new(qsfs_zdb::engine::Engine::open(options).unwrap());
         engine.create_namespace("shards").unwrap();
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-        cluster.0.lock().backends[at].address.endpoint = listener.local_addr().unwrap().to_string();
+        cluster.metad().backends[at].address.endpoint = listener.local_addr().unwrap().to_string();
         let config = qsfs_zdb::server::ServerConfig::default();
         engines.push(tokio::spawn(qsfs_zdb::server::serve(
             listener,
@@ -248,12 +238,11 @@ async fn real_backends_hold_what_is_pushed() {
     write(&session, "a", &data);
     sync(&session).await.unwrap();
     session.evict_all();
-    let records: Vec<EncodingRecord> = cluster.0.lock().records.values().cloned().collect();
+    let records: Vec<EncodingRecord> = cluster.metad().records.values().cloned().collect();
     for record in &records {
         let backend = record.shards[0].backend;
         let described = cluster
-            .0
-            .lock()
+            .metad()
             .backends
             .iter()
             .find(|known| known.id == backend)
@@ -560,11 +549,10 @@ async fn recovery_begins_at_a_checkpoint_and_the_dead_are_released() {
     sync(&session).await.unwrap();
     assert_eq!(cluster.volume_now().head.recover_from, taken);
     assert!(cluster.volume_now().head.datafile > taken);
-    let deadline = Instant::now() + Duration::from_secs(20);
-    while cluster.0.lock().released.len() < 3 {
-        assert!(Instant::now() < deadline, "{:?}", cluster.0.lock().released);
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
+    until("three datafiles are released", async || {
+        cluster.0.lock().released.len() >= 3
+    })
+    .await;
     session.end(soon(), &|_| {}).await.unwrap();
     cluster.check_stored();
     for again in 0..2 {
@@ -593,7 +581,7 @@ async fn old_journals_are_released_without_listing_the_whole_volume_each_time() 
         let is_old =
             |record: &EncodingRecord| record.stream == Stream::Meta && record.datafile < taken;
         until("older journals are released", async || {
-            !cluster.0.lock().records.values().any(is_old)
+            !cluster.metad().records.values().any(is_old)
         })
         .await;
         cluster.0.lock().metas_listed_after > DatafileId(0)
@@ -624,16 +612,11 @@ async fn a_follower_sees_what_the_writer_pushes_and_refuses_writes() {
     );
     write(&writer, "b", &data);
     sync(&writer).await.unwrap();
-    let deadline = Instant::now() + Duration::from_secs(30);
-    while follower
-        .filesystem
-        .lookup(Ino::ROOT, b"b")
-        .unwrap()
-        .is_none_or(|found| found.size < 200_000)
-    {
-        assert!(Instant::now() < deadline);
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+    until("the follower shows the file", async || {
+        let found = follower.filesystem.lookup(Ino::ROOT, b"b").unwrap();
+        found.is_some_and(|found| found.size >= 200_000)
+    })
+    .await;
     assert!(read(&follower, "b").await.unwrap() == data);
     follower.end(soon(), &|_| {}).await.unwrap();
     writer.end(soon(), &|_| {}).await.unwrap();

@@ -8,6 +8,7 @@ use crate::store::layout::StateDir;
 use qsfs_disk::media::DiskMedia;
 use qsfs_fs::filesystem::{Caller, FsError};
 use qsfs_fs::namespace::Ino;
+pub use qsfs_wait::until;
 use qsfs_zstor::id::{ClientId, ClusterId};
 use std::path::Path;
 use std::sync::Arc;
@@ -55,20 +56,10 @@ pub async fn begin(cluster: &FakeCluster, dir: &Path) -> Session {
 pub async fn kill(session: Session) {
     let store = Arc::downgrade(session.local());
     drop(session);
-    let deadline = Instant::now() + Duration::from_secs(30);
-    while store.strong_count() > 0 {
-        assert!(Instant::now() < deadline, "a task of the session goes on");
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
-}
-
-/// Waits until a condition holds, and fails with `what` at the deadline.
-pub async fn until(what: &str, mut holds: impl AsyncFnMut() -> bool) {
-    let deadline = soon();
-    while !holds().await {
-        assert!(Instant::now() < deadline, "{what}");
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
+    until("all tasks of the session have ended", async || {
+        store.strong_count() == 0
+    })
+    .await;
 }
 
 /// Returns a deadline that only a hanging test reaches.

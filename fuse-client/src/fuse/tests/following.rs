@@ -9,7 +9,7 @@ W, F = sys.argv[1:]
 os.chdir(W)
 def put(name, data):
     with open(name, 'wb') as file: file.write(data)
-def until(what, holds):
+def block_until(what, holds):
     deadline = time.time() + 20
     while not holds():
         assert time.time() < deadline, what
@@ -17,7 +17,7 @@ def until(what, holds):
 def followed():
     name = f'mark-{time.time_ns()}'
     put(name, b'')
-    until('the follower is behind', lambda: os.path.exists(f'{F}/{name}'))
+    block_until('the follower is behind', lambda: os.path.exists(f'{F}/{name}'))
 ";
 
 /// Runs a Python script while the follower replays the journal in batches, as it does with a tail.
@@ -65,7 +65,7 @@ while publisher.is_alive():
     for name, data in ('file', b'file'), ('link/index', b'site'):
         with open(f'{F}/{name}', 'rb') as file:
             assert os.fstat(file.fileno()).st_size == 4 and file.read() == data
-until('a removed name stays', lambda: not os.path.exists(f'{F}/r148/index'))
+block_until('a removed name stays', lambda: not os.path.exists(f'{F}/r148/index'))
 ",
     );
 }
@@ -84,18 +84,18 @@ def sent(offset):
 mapped = mmap.mmap(reader, 10000, prot=mmap.PROT_READ)
 assert mapped[:] == b'a' * 10000
 os.pwrite(writer, b'bbbb', 5000)
-until('a mapping', lambda: mapped[5000:5004] == b'bbbb')
+block_until('a mapping', lambda: mapped[5000:5004] == b'bbbb')
 os.copy_file_range(writer, writer, 4, 5000, 0)
-until('a copied range', lambda: mapped[:4] == b'bbbb')
+block_until('a copied range', lambda: mapped[:4] == b'bbbb')
 os.pwrite(writer, b'cccc', 10000)
-until('sendfile beyond the former end', lambda: sent(10000) == b'cccc')
+block_until('sendfile beyond the former end', lambda: sent(10000) == b'cccc')
 os.ftruncate(writer, 2); os.ftruncate(writer, 10004)
-until('a truncation', lambda: mapped[:4] + mapped[5000:5001] == b'bb\0\0\0')
+block_until('a truncation', lambda: mapped[:4] + mapped[5000:5001] == b'bb\0\0\0')
 os.utime(writer, (1, 1)); followed()
-until('the mtime', lambda: os.fstat(reader).st_mtime == 1)
+block_until('the mtime', lambda: os.fstat(reader).st_mtime == 1)
 assert os.pread(reader, 2, 0) == b'bb'
 os.pwrite(writer, b'dd', 0); os.utime(writer, (1, 1))
-until('a change that keeps size and mtime', lambda: os.pread(reader, 2, 0) == b'dd')
+block_until('a change that keeps size and mtime', lambda: os.pread(reader, 2, 0) == b'dd')
 ",
     );
 }
@@ -107,7 +107,7 @@ fn open_files_and_directories_outlast_their_removal() {
 os.mkdir('dir'); put('dir/file', b'data'); os.setxattr('dir/file', 'user.a', b'b'); followed()
 file, directory = os.open(f'{F}/dir/file', os.O_RDONLY), os.open(f'{F}/dir', os.O_RDONLY)
 shutil.rmtree('dir'); followed()
-until('the link count', lambda: os.fstat(file).st_nlink == os.fstat(directory).st_nlink == 0)
+block_until('the link count', lambda: os.fstat(file).st_nlink == os.fstat(directory).st_nlink == 0)
 assert os.read(file, 9) == b'data' and os.lseek(file, 0, os.SEEK_HOLE) == 4
 assert os.listxattr(file) == ['user.a'] and os.getxattr(file, 'user.a') == b'b'
 assert os.listdir(directory) == []

@@ -1,10 +1,11 @@
 //! Programs that wait in the mount get signals. The store never ends a wait by itself, so a program that ends was
 //! interrupted.
 
-use super::{Mounted, WORKER_THREADS, kernel_is_before, run, until};
+use super::{Mounted, WORKER_THREADS, kernel_is_before, run};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use qsfs_fs::filesystem::testing::MemoryStore;
+use qsfs_wait::block_until;
 use std::fs;
 use std::os::unix::process::ExitStatusExt;
 use std::process::{Child, Command, ExitStatus};
@@ -48,7 +49,7 @@ impl<'a> Waiting<'a> {
         let child = python.arg(mounted.path.join(name)).spawn().unwrap();
         let store = &mounted.store;
         let waiting = Self { child, store };
-        until(code, || counter.load(Ordering::Relaxed) > before);
+        block_until(code, || counter.load(Ordering::Relaxed) > before);
         waiting
     }
 
@@ -57,7 +58,7 @@ impl<'a> Waiting<'a> {
     }
 
     fn end(mut self) -> ExitStatus {
-        until("the program ends", || {
+        block_until("the program ends", || {
             self.child.try_wait().unwrap().is_some()
         });
         self.child.wait().unwrap()
@@ -133,7 +134,7 @@ fn cold_reads_are_interrupted_and_leave_no_page_locked() {
             // This waits for the read-ahead that the program has left behind.
             std::thread::scope(|scope| {
                 let dropping = scope.spawn(|| mounted.handle().drop_kernel_pages().unwrap());
-                until("the pages are unlocked", || dropping.is_finished());
+                block_until("the pages are unlocked", || dropping.is_finished());
             });
             status
         });
@@ -220,7 +221,7 @@ fn harmless_signals_interrupt_nothing_and_waits_occupy_no_worker() {
     for name in (0..=WORKER_THREADS).map(|number| number.to_string()) {
         programs.push(Waiting::start(&mounted, &name, APPEND, &store.appends));
         // The file is created after the handlers are set.
-        until("the file exists", || mounted.path.join(&name).exists());
+        block_until("the file exists", || mounted.path.join(&name).exists());
     }
     for _ in 0..10 {
         for signal in [Signal::SIGALRM, Signal::SIGCHLD, Signal::SIGURG] {

@@ -1,7 +1,8 @@
 //! `O_TMPFILE` and birth times.
 
-use super::{Mounted, kernel_is_before, python, until};
+use super::{Mounted, kernel_is_before, python};
 use qsfs_fs::namespace::Time;
+use qsfs_wait::block_until;
 use std::fs;
 use std::io::ErrorKind;
 use std::time::SystemTime;
@@ -61,7 +62,7 @@ assert os.pread(fd, 9, 0) == b'lost' and os.listdir('.') == ['d']
     );
     // The kernel tells of a closed file in the background.
     let namespace = mounted.filesystem.namespace();
-    until("the files without a name are removed", || {
+    block_until("the files without a name are removed", || {
         namespace.inodes() == 3
     });
     assert_eq!(namespace.contradictions().unwrap(), [].into());

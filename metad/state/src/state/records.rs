@@ -247,7 +247,7 @@ pub(super) fn replace_with_tombstone<K: Kv>(
     delete_shards(state, record, due_ms)
 }
 
-fn delete_shards<K: Kv>(
+pub(super) fn delete_shards<K: Kv>(
     state: &mut State<K>,
     record: &EncodingRecord,
     due_ms: u64,
@@ -530,7 +530,7 @@ impl<K: Kv> State<K> {
         retention::record_added(self, record)
     }
 
-    fn remove(&mut self, record: &EncodingRecord) -> Result<(), KvError> {
+    pub(super) fn remove(&mut self, record: &EncodingRecord) -> Result<(), KvError> {
         let mut totals = self.volume_totals(record.volume)?;
         totals.datafiles -= 1;
         totals.bytes -= record.plain_bytes;

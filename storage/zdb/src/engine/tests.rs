@@ -25,10 +25,10 @@ use futures::executor::block_on;
 use proptest::prelude::{Just, ProptestConfig, Strategy, prop, prop_oneof, proptest};
 use proptest::test_runner::RngSeed;
 use qsfs_disk::media::{DiskFault, DiskMedia, Media, SimMedia};
+use qsfs_wait::block_until;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 
 const DIR: &str = "/backend";
 
@@ -55,14 +55,6 @@ fn opened(media: &SimMedia) -> (Engine, Arc<Namespace>) {
 
 fn set(namespace: &Namespace, key: &[u8], value: &[u8]) -> Result<Option<Bytes>, EngineError> {
     block_on(namespace.set(key, Bytes::copy_from_slice(value)))
-}
-
-fn wait_until(what: &str, condition: impl Fn() -> bool) {
-    let deadline = Instant::now() + Duration::from_secs(20);
-    while !condition() {
-        assert!(Instant::now() < deadline, "{what}");
-        std::thread::yield_now();
-    }
 }
 
 fn delete(namespace: &Namespace, key: &[u8]) -> Result<bool, EngineError> {
@@ -275,7 +267,7 @@ fn a_full_quota_or_disk_rejects_writes_until_space_is_freed() {
     assert!(delete(&namespace, b"a").unwrap());
     media.inject(DiskFault::Healthy);
     // The disk counts as full for a moment longer.
-    wait_until("a SET after space was freed", || {
+    block_until("a SET after space was freed", || {
         set(&namespace, b"c", &value(3000, 1)).is_ok()
     });
 }
@@ -400,14 +392,9 @@ fn background_compaction_keeps_the_disk_small() {
             set(&namespace, &key(k), &value(700, round)).unwrap();
         }
     }
-    let deadline = std::time::Instant::now() + std::time::Duration::from_secs(20);
-    while namespace.usage().unwrap().datafile_bytes > 40_000 {
-        assert!(
-            std::time::Instant::now() < deadline,
-            "compaction does not keep up"
-        );
-        std::thread::yield_now();
-    }
+    block_until("compaction keeps up", || {
+        namespace.usage().unwrap().datafile_bytes <= 40_000
+    });
     engine.close();
     drop(namespace);
     let (_engine, namespace) = opened(&media);
@@ -446,25 +433,14 @@ fn interval_acknowledges_before_the_sync_and_syncs_later() {
         .unwrap();
     set(&namespace, b"a", b"1").unwrap();
     // The sync is the only remaining changing operation.
-    let deadline = std::time::Instant::now() + std::time::Duration::from_secs(20);
-    loop {
+    block_until("it is synced", || {
         let (_engine, after) = opened(&media.clone_durable());
-        if after.get_blocking(b"a").unwrap().is_some() {
-            break;
-        }
-        assert!(std::time::Instant::now() < deadline, "never synced");
-        std::thread::yield_now();
-    }
+        after.get_blocking(b"a").unwrap().is_some()
+    });
     // After a failed sync, a later one must not appear to succeed.
     media.inject(DiskFault::FailSync(0));
     set(&namespace, b"b", b"2").unwrap();
-    while namespace.is_alive().is_ok() {
-        assert!(
-            std::time::Instant::now() < deadline,
-            "the failure is not noticed"
-        );
-        std::thread::yield_now();
-    }
+    block_until("the failure is noticed", || namespace.is_alive().is_err());
     assert!(matches!(
         set(&namespace, b"c", b"3"),
         Err(EngineError::Stopped { .. })

@@ -17,7 +17,7 @@ async fn small_pushes_do_not_pile_up() {
     let most = usize::try_from(checkpoint::JOURNALS_MIN).unwrap();
     until("the journals pile up", async || {
         let local = local_names(writer.local().media(), writer.local().dir()).unwrap();
-        cluster.0.lock().records.len().max(local.len()) <= most + most / 2
+        cluster.metad().records.len().max(local.len()) <= most + most / 2
     })
     .await;
     writer.end(soon(), &|_| {}).await.unwrap();

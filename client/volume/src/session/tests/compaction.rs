@@ -9,8 +9,8 @@ use qsfs_proto::api::{BackendFacts, Head};
 
 /// Sizes of all committed data datafiles together.
 fn stored(cluster: &FakeCluster) -> u64 {
-    let world = cluster.0.lock();
-    let data = world
+    let rows = cluster.metad();
+    let data = rows
         .records
         .values()
         .filter(|record| record.stream == Stream::Data);
@@ -120,7 +120,7 @@ async fn more_datafiles_are_released_than_one_request_holds() {
     sync(&session).await.unwrap();
     kill(session).await;
     {
-        let records = &mut cluster.0.lock().records;
+        let records = &mut cluster.metad().records;
         let data = records
             .values()
             .find(|record| record.stream == Stream::Data)
@@ -169,7 +169,7 @@ async fn a_read_finds_data_that_was_moved_meanwhile() {
         cluster.0.lock().released.contains(&old)
     })
     .await;
-    cluster.0.lock().tombstones.clear();
+    cluster.metad().tombstones.clear();
     session.evict_all();
     let filesystem = Arc::clone(&session.filesystem);
     let read = filesystem.complete_read(ino, 0, buffer, planned).await;
@@ -297,14 +297,7 @@ async fn copies_do_not_pile_up_in_the_push_queue() {
     const DATAFILE_BYTES: u64 = 100_000;
     let cluster = FakeCluster::new("2+1", 0, 1);
     let temp = tempfile::tempdir().unwrap();
-    cluster
-        .0
-        .lock()
-        .volume
-        .as_mut()
-        .unwrap()
-        .settings
-        .datafile_bytes = DATAFILE_BYTES;
+    cluster.metad().volume.settings.datafile_bytes = DATAFILE_BYTES;
     let session = begin(&cluster, temp.path()).await;
     for number in 0..40 {
         write(&session, &number.to_string(), &contents(number, 25_000));
@@ -348,14 +341,7 @@ async fn a_power_failure_at_any_step_of_compaction_loses_nothing() {
     for step in 0.. {
         let cluster = FakeCluster::new("2+1", 0, 1);
         let temp = tempfile::tempdir().unwrap();
-        cluster
-            .0
-            .lock()
-            .volume
-            .as_mut()
-            .unwrap()
-            .settings
-            .datafile_bytes = 200_000;
+        cluster.metad().volume.settings.datafile_bytes = 200_000;
         let mount = async |dir, disk: &SimMedia, read_only| {
             let media = Arc::new(disk.clone());
             let dir = temp.path().join(dir);
@@ -388,7 +374,7 @@ async fn a_power_failure_at_any_step_of_compaction_loses_nothing() {
         })
         .await;
         kill(session).await;
-        cluster.0.lock().tombstones.clear();
+        cluster.metad().tombstones.clear();
         let crashed = disk.crashed();
 
         let other = mount("elsewhere", &SimMedia::new(), true).await;

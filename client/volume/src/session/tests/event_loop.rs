@@ -3,31 +3,24 @@
 use super::*;
 use qsfs_fs::filesystem::Caller;
 
-async fn until(what: &str, mut is_true: impl FnMut() -> bool) {
-    let deadline = soon();
-    while !is_true() {
-        assert!(Instant::now() < deadline, "{what}");
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn datafiles_are_pushed_after_the_push_interval_and_released_when_dead() {
     let cluster = FakeCluster::new("2+1", 0, 1);
     let temp = tempfile::tempdir().unwrap();
-    if let Some(volume) = &mut cluster.0.lock().volume {
-        volume.settings.push_interval_ms = 200;
-    }
+    cluster.metad().volume.settings.push_interval_ms = 200;
     let session = begin(&cluster, temp.path()).await;
     write(&session, "dead", &contents(1, 400_000));
-    until("it is pushed", || session.report().at_risk_bytes == 0).await;
+    until("it is pushed", async || session.report().at_risk_bytes == 0).await;
     let head = cluster.volume_now().head.datafile;
     assert!(head > DatafileId(0));
     session
         .filesystem
         .unlink(Ino::ROOT, b"dead", Caller::current())
         .unwrap();
-    until("it is released", || !cluster.0.lock().released.is_empty()).await;
+    until("it is released", async || {
+        !cluster.0.lock().released.is_empty()
+    })
+    .await;
     assert!(cluster.volume_now().head.datafile > head);
     cluster.check_stored();
     session.end(soon(), &|_| {}).await.unwrap();
@@ -46,7 +39,7 @@ async fn the_cache_is_kept_within_its_limit() {
         write(&session, name, &contents(seed, 1_500_000));
         sync(&session).await.unwrap();
     }
-    until("the oldest datafile is evicted", || {
+    until("the oldest datafile is evicted", async || {
         session.cache().status().local_bytes < 3_800_000
     })
     .await;

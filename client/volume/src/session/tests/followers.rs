@@ -64,8 +64,7 @@ async fn a_follower_continues_with_a_checkpoint_if_the_journals_before_it_are_go
         sync(&writer).await.unwrap();
         until("the journals are not released", async || {
             cluster
-                .0
-                .lock()
+                .metad()
                 .records
                 .range(..taken)
                 .all(|(_, record)| record.stream == Stream::Data)
@@ -116,7 +115,7 @@ async fn a_current_follower_goes_on_without_the_checkpoint_and_a_restart_resumes
     write(&writer, "later", b"1");
     sync(&writer).await.unwrap();
     until("the journals are not released", async || {
-        let records = &cluster.0.lock().records;
+        let records = &cluster.metad().records;
         records
             .range(..taken)
             .all(|(_, record)| record.stream == Stream::Data)

@@ -25,7 +25,7 @@ impl Machines {
     fn new() -> Self {
         let cluster = FakeCluster::new("4+4", 1, 2);
         cluster.host_tails();
-        cluster.0.lock().tail.fsync = FsyncMode::Remote;
+        cluster.metad().tail.fsync = FsyncMode::Remote;
         let base = tempdir().unwrap();
         Self { cluster, base }
     }
@@ -55,7 +55,7 @@ impl Machines {
 
     /// Like a real restore, it forgets the tail.
     fn restore(&self, backup: &Backup) {
-        self.cluster.0.lock().tail.log = TailLog::default();
+        self.cluster.metad().tail.log = TailLog::default();
         self.cluster.restore(backup);
     }
 
@@ -139,7 +139,7 @@ async fn writers_that_continue_the_same_state_use_different_datafile_ids() {
         let session = machines.writer(client).await;
         commit(&session, "file").await;
         stop(session).await;
-        for id in machines.cluster.0.lock().records.keys() {
+        for id in machines.cluster.metad().records.keys() {
             assert!(used.insert(*id), "datafile {id} means two things");
         }
         machines.restore(&backup);
@@ -181,7 +181,7 @@ async fn a_reverted_machine_continues_from_the_real_state_of_the_volume() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_reverted_machine_does_not_push_the_beginning_of_a_committed_datafile() {
     let machines = Machines::new();
-    machines.cluster.0.lock().tail.fsync = FsyncMode::Local;
+    machines.cluster.metad().tail.fsync = FsyncMode::Local;
     let no_tail = TailOptions {
         off: true,
         ..TailOptions::default()
@@ -193,7 +193,7 @@ async fn a_reverted_machine_does_not_push_the_beginning_of_a_committed_datafile(
     put(&session, "early");
     machines.take_image(1);
     put(&session, "late");
-    let records = || machines.cluster.0.lock().records.len();
+    let records = || machines.cluster.metad().records.len();
     let before = records();
     session.local().rotate_data();
     until("the data is not committed", async || records() > before).await;
@@ -227,12 +227,12 @@ async fn a_tail_of_another_history_is_not_applied() {
             extend_to: 0,
             clear_privileges: false,
         };
-        let log = machines.cluster.0.lock().tail.log.clone();
+        let log = machines.cluster.metad().tail.log.clone();
         let log = TailLog {
             epoch: session.epoch().next(),
             ..log
         };
-        machines.cluster.0.lock().volume.as_mut().unwrap().epoch = log.epoch;
+        machines.cluster.metad().volume.epoch = log.epoch;
         let mut tail = TailWriter::new(TailLink::of(&session.context), log, DatafileId(0));
         let demand = TailDemand {
             across_locations: true,
@@ -265,15 +265,7 @@ async fn a_writer_stops_when_its_twin_has_moved_the_head() {
     let session = machines.writer(1).await;
     commit(&session, "base").await;
     let head = session.local().last_id().next();
-    machines
-        .cluster
-        .0
-        .lock()
-        .volume
-        .as_mut()
-        .unwrap()
-        .head
-        .datafile = head;
+    machines.cluster.metad().volume.head.datafile = head;
     let fenced = tokio::time::timeout(Duration::from_secs(30), session.fenced());
     fenced.await.unwrap();
     let refused = session
@@ -292,14 +284,12 @@ async fn a_writer_stops_when_its_twin_has_committed_the_same_datafile() {
     put(&session, "file");
     let head = machines.cluster.volume_now().head;
     {
-        let world = &mut *machines.cluster.0.lock();
+        let rows = &mut *machines.cluster.metad();
         let is_data = |record: &&EncodingRecord| record.stream == Stream::Data;
-        let model = world.records.values().find(is_data).unwrap().clone();
+        let model = rows.records.values().find(is_data).unwrap().clone();
         let mut ids = (head.datafile.0..=session.local().last_id().0).map(DatafileId);
         let datafile = ids.find(|id| session.local().is_open(*id)).unwrap();
-        world.committed_by_twin = Some(datafile);
-        world
-            .records
+        rows.records
             .insert(datafile, EncodingRecord { datafile, ..model });
     }
     sync(&session).await.unwrap_err();

@@ -25,19 +25,19 @@ async fn a_volume_is_used_before_its_records_are_read_and_pushed_after_that() {
     session.end(soon(), &|_| {}).await.unwrap();
     let unused = DatafileId(20_000);
     {
-        let world = &mut *cluster.0.lock();
+        let rows = &mut *cluster.metad();
         let is_data = |(_, record): &(_, &EncodingRecord)| record.stream == Stream::Data;
-        let (&id, _) = world.records.range(lost..).find(is_data).unwrap();
-        let record = world.records.remove(&id).unwrap();
-        world.records.insert(
+        let (&id, _) = rows.records.range(lost..).find(is_data).unwrap();
+        let record = rows.records.remove(&id).unwrap();
+        rows.records.insert(
             unused,
             EncodingRecord {
                 datafile: unused,
                 ..record
             },
         );
-        world.refuse_full_lists = true;
     }
+    cluster.0.lock().refuse_full_lists = true;
 
     let session = Session::begin(parts(&cluster, &temp.path().join("second"), 2))
         .await

@@ -51,7 +51,7 @@ pub(super) async fn reconnect(cluster: &FakeCluster, session: &Session) -> Role 
 }
 
 fn expire_lease(cluster: &FakeCluster) {
-    cluster.0.lock().volume.as_mut().unwrap().lease = None;
+    cluster.metad().volume.lease = None;
 }
 
 /// Leaves client 1 with the files `evicted`, `cached`, `local` and `unpushed`, as after a crash.
@@ -262,7 +262,7 @@ async fn a_state_directory_that_needs_the_cluster_is_refused_and_stays_usable() 
 async fn any_chain_of_offline_starts_keeps_what_fsync_has_confirmed() {
     let cluster = FakeCluster::new("4+4", 1, 2);
     cluster.host_tails();
-    cluster.0.lock().tail.fsync = FsyncMode::Remote;
+    cluster.metad().tail.fsync = FsyncMode::Remote;
     let base = tempdir().unwrap();
     let mut rng = StdRng::seed_from_u64(35);
     let mut files = BTreeMap::new();

@@ -7,11 +7,10 @@ use qsfs_fs::filesystem::Caller;
 
 /// The next renewal finds out that metad was restored.
 async fn resumed(session: &Session, held: Epoch) {
-    let deadline = Instant::now() + Duration::from_secs(30);
-    while session.epoch() == held {
-        assert!(Instant::now() < deadline, "{:?}", session.report());
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
+    until("the session has a new epoch", async || {
+        session.epoch() != held
+    })
+    .await;
 }
 
 /// Checks the files as another machine sees them that has only the key.
@@ -97,19 +96,11 @@ async fn a_much_older_backup_needs_no_journal_that_is_gone() {
         };
         let taken = taken.await.unwrap();
         sync(&session).await.unwrap();
-        let deadline = Instant::now() + Duration::from_secs(20);
-        let old = |cluster: &FakeCluster| {
-            let world = cluster.0.lock();
-            let metas = world
-                .records
-                .values()
-                .filter(|one| one.stream == Stream::Meta);
-            metas.filter(|one| one.datafile < taken).count()
-        };
-        while old(&cluster) > 0 {
-            assert!(Instant::now() < deadline);
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
+        let is_old = |one: &EncodingRecord| one.stream == Stream::Meta && one.datafile < taken;
+        until("older journals are released", async || {
+            !cluster.metad().records.values().any(is_old)
+        })
+        .await;
         let released = cluster.0.lock().released.clone();
         let key = |key: &[u8]| qsfs_zstor::piece::PieceKey::from_bytes(key).unwrap();
         cluster
@@ -129,14 +120,10 @@ async fn a_much_older_backup_needs_no_journal_that_is_gone() {
         write(&session, "later", &contents(3, 4_000_000));
         sync(&session).await.unwrap();
         assert!(cluster.volume_now().head.recover_from >= taken);
-        let until = Instant::now() + Duration::from_secs(20);
-        while old(&cluster) > 0 {
-            assert!(
-                Instant::now() < until,
-                "the old journals are released once more"
-            );
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
+        until("they are released again", async || {
+            !cluster.metad().records.values().any(is_old)
+        })
+        .await;
         session.end(soon(), &|_| {}).await.unwrap();
         let files = [("old", 1), ("new", 2), ("later", 3)];
         check_elsewhere(&cluster, &temp.path().join("b"), &files).await;
@@ -210,7 +197,7 @@ async fn a_volume_with_a_gap_is_mounted_up_to_it_and_whole_where_it_was_written(
     let is_lost = |one: &EncodingRecord| {
         one.stream == Stream::Meta && one.datafile > last && one.datafile < head
     };
-    cluster.0.lock().records.retain(|_, one| !is_lost(one));
+    cluster.metad().records.retain(|_, one| !is_lost(one));
 
     let taker = parts(&cluster, &temp.path().join("b"), 2);
     let elsewhere = Session::begin(taker).await.unwrap();
@@ -239,11 +226,11 @@ async fn a_volume_with_a_gap_is_mounted_up_to_it_and_whole_where_it_was_written(
     let session = begin(&cluster, &dir).await;
     let files = [("old", 1), ("new", 2), ("later", 3)];
     check_files(&session, &files).await;
-    let deadline = Instant::now() + Duration::from_secs(30);
-    while cluster.volume_now().head.recover_from <= head {
-        assert!(Instant::now() < deadline, "a checkpoint closes the gap");
+    until("a checkpoint closes the gap", async || {
         sync(&session).await.unwrap();
-    }
+        cluster.volume_now().head.recover_from > head
+    })
+    .await;
     session.end(soon(), &|_| {}).await.unwrap();
     check_elsewhere(&cluster, &temp.path().join("c"), &files).await;
 }

@@ -10,7 +10,7 @@ use tempfile::{TempDir, tempdir};
 fn cluster() -> (FakeCluster, TempDir) {
     let cluster = FakeCluster::new("4+4", 1, 2);
     cluster.host_tails();
-    cluster.0.lock().tail.fsync = FsyncMode::Remote;
+    cluster.metad().tail.fsync = FsyncMode::Remote;
     (cluster, tempdir().unwrap())
 }
 
@@ -150,8 +150,7 @@ async fn members_that_are_full_gone_or_slow_are_replaced() {
     cluster.0.lock().refuse_commits = true;
     let members = || {
         cluster
-            .0
-            .lock()
+            .metad()
             .tail
             .log
             .segments
@@ -170,7 +169,7 @@ async fn members_that_are_full_gone_or_slow_are_replaced() {
     }
     cluster.0.lock().refuse_commits = false;
     session.end(soon(), &|_| {}).await.unwrap();
-    assert_eq!(cluster.0.lock().tail.log.segments, []);
+    assert_eq!(cluster.metad().tail.log.segments, []);
 }
 
 /// A standby accepted the volume and died. The former writer was no standby, so nobody could write any more.
@@ -180,9 +179,9 @@ async fn a_writer_takes_the_volume_back_if_its_successor_does_not_come() {
     let session = Session::begin(taker(&cluster, &base, 1)).await.unwrap();
     write_durably(&session, "before", b"1");
     let (epoch, to) = (session.epoch(), ClientId::from_bytes([2; 16]));
+    cluster.metad().tail.handover = Some(qsfs_proto::api::Handover { epoch, to });
     {
         let mut world = cluster.0.lock();
-        world.tail.handover = Some(qsfs_proto::api::Handover { epoch, to });
         world.followers.push(qsfs_proto::api::FollowerReport {
             client: to.to_string(),
             accepts_handover: Some(true),

@@ -21,11 +21,9 @@ use openraft::raft::{
 use openraft::{AnyError, BasicNode};
 use parking_lot::Mutex;
 use qsfs_disk::media::DiskMedia;
+use qsfs_wait::until;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
-
-const DEADLINE: Duration = Duration::from_secs(60);
 
 type Registry = Arc<Mutex<BTreeMap<u64, Raft>>>;
 
@@ -149,14 +147,6 @@ impl Node {
     }
 }
 
-async fn until(what: &str, mut holds: impl FnMut() -> bool) {
-    let deadline = Instant::now() + DEADLINE;
-    while !holds() {
-        assert!(Instant::now() < deadline, "{what}");
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
-}
-
 async fn three() -> Vec<Node> {
     let registry = Registry::default();
     let mut nodes = Vec::new();
@@ -165,7 +155,7 @@ async fn three() -> Vec<Node> {
     }
     let members: BTreeMap<u64, BasicNode> = (1..=3).map(|id| (id, BasicNode::new(""))).collect();
     nodes[0].raft.initialize(members).await.unwrap();
-    until("nobody leads", || nodes.iter().any(Node::leads)).await;
+    until("nobody leads", async || nodes.iter().any(Node::leads)).await;
     nodes
 }
 
@@ -187,21 +177,24 @@ async fn a_leader_with_a_hanging_disk_is_replaced_without_losing_acknowledged_en
     leader.media.hang();
     let raft = leader.raft.clone();
     let hopeless = tokio::spawn(async move { raft.client_write(proposal(2).into()).await });
-    until("the entry does not reach the followers", || {
+    until("the entry does not reach the followers", async || {
         others.iter().all(|other| other.held() > acknowledged)
     })
     .await;
     // Both followers have it durably, so openraft considers it committed.
     assert!(!hopeless.is_finished());
-    until("the leader with the hanging disk is not replaced", || {
-        assert_eq!(leader.applied(), acknowledged);
-        others.iter().any(|other| other.leads())
-    })
+    until(
+        "the leader with the hanging disk is not replaced",
+        async || {
+            assert_eq!(leader.applied(), acknowledged);
+            others.iter().any(|other| other.leads())
+        },
+    )
     .await;
     assert!(!hopeless.is_finished());
 
     leader.media.fail();
-    until("a failed sync does not stop the node", || {
+    until("a failed sync does not stop the node", async || {
         leader.raft.metrics().borrow().running_state.is_err()
     })
     .await;
@@ -215,7 +208,7 @@ async fn a_leader_with_a_hanging_disk_is_replaced_without_losing_acknowledged_en
         let entries = successor.log.entries(index).unwrap();
         assert_eq!(entries[0].log_id.index, index);
     }
-    until("the other does not follow", || {
+    until("the other does not follow", async || {
         others.iter().all(|other| other.applied() >= newest)
     })
     .await;
@@ -226,14 +219,14 @@ async fn followers_apply_only_what_their_leader_has_made_durable() {
     let nodes = three().await;
     let (leader, others) = split(&nodes);
     let acknowledged = leader.write().await;
-    until("the followers do not follow", || {
+    until("the followers do not follow", async || {
         others.iter().all(|other| other.applied() == acknowledged)
     })
     .await;
     leader.media.hang();
     let raft = leader.raft.clone();
     let write = tokio::spawn(async move { raft.client_write(proposal(2).into()).await });
-    until("the entry does not reach the followers", || {
+    until("the entry does not reach the followers", async || {
         others.iter().all(|other| other.held() > acknowledged)
     })
     .await;
@@ -244,7 +237,7 @@ async fn followers_apply_only_what_their_leader_has_made_durable() {
         assert_eq!(node.applied(), acknowledged);
     }
     leader.media.recover();
-    until("it is not applied though it is durable", || {
+    until("it is not applied though it is durable", async || {
         nodes.iter().all(|node| node.applied() > acknowledged)
     })
     .await;

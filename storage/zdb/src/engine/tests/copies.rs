@@ -6,9 +6,9 @@ use super::{
 };
 use crate::engine::{Engine, EngineError, Namespace};
 use qsfs_disk::media::Media;
+use qsfs_wait::block_until;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 
 fn with_datafiles_of(media: &SimMedia, datafile_bytes: u64) -> (Engine, Arc<Namespace>) {
     let options = EngineOptions {
@@ -79,11 +79,7 @@ fn keys_deleted_after_an_interrupted_compaction_stay_deleted() {
     media.allow_syncs(Some(1));
     let compacting = Arc::clone(&namespace);
     let compaction = std::thread::spawn(move || compacting.compact_now());
-    let deadline = Instant::now() + Duration::from_secs(60);
-    while media.syncs_held() == 0 {
-        assert!(Instant::now() < deadline, "copies are synced");
-        std::thread::yield_now();
-    }
+    block_until("copies are synced", || media.syncs_held() > 0);
     let space = media.space(Path::new(DIR)).unwrap();
     let used = space.total_bytes - space.free_bytes;
     media.inject(DiskFault::Capacity(used + (1 << 20)));

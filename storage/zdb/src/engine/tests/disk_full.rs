@@ -5,13 +5,12 @@ use super::{
     SimMedia, datafiles, delete, opened, options, set, value,
 };
 use crate::engine::NamespaceSettings;
+use qsfs_wait::block_until;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 
 const DISK_BYTES: u64 = 4 << 20;
 const VALUE_BYTES: u16 = 4000;
-const DEADLINE: Duration = Duration::from_secs(60);
 
 /// Background compaction and the default reserve, on a disk of 4 MiB.
 fn on_a_small_disk(media: &SimMedia, history_versions: u32) -> (Engine, Arc<Namespace>) {
@@ -143,11 +142,9 @@ fn disabling_history_frees_its_space_at_once() {
     namespace
         .change_settings(|settings| settings.history_versions = 0)
         .unwrap();
-    let deadline = Instant::now() + DEADLINE;
-    while namespace.usage().unwrap().datafile_bytes > before / 3 {
-        assert!(Instant::now() < deadline, "nothing is given back");
-        std::thread::yield_now();
-    }
+    block_until("space is given back", || {
+        namespace.usage().unwrap().datafile_bytes <= before / 3
+    });
 }
 
 /// Regression test: a value that is large compared to a datafile was always rejected, while its own
@@ -243,12 +240,11 @@ fn a_disk_of_unknown_size_can_be_filled_and_emptied() {
         assert!(delete(&namespace, &name(number)).unwrap());
     }
     // Free space is detected only by trying again.
-    let deadline = Instant::now() + DEADLINE;
     for number in 0..most / 2 {
-        while let Err(error) = set(&namespace, &name(number), &value(VALUE_BYTES, 2)) {
-            assert!(matches!(error, EngineError::NoSpace), "{error}");
-            assert!(Instant::now() < deadline, "the disk stays full");
-        }
+        block_until("the disk has room", || {
+            let stored = set(&namespace, &name(number), &value(VALUE_BYTES, 2));
+            stored.inspect_err(|error| assert!(matches!(error, EngineError::NoSpace), "{error}"))
+        });
     }
 }
 

@@ -5,10 +5,10 @@ use super::{DIR, Engine, EngineError, Namespace, SimMedia, datafiles, delete, op
 use crate::engine::{EngineOptions, NamespaceOptions};
 use bytes::Bytes;
 use qsfs_disk::media::Media;
+use qsfs_wait::block_until;
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 
 const BLOCK: usize = 4096;
 
@@ -98,11 +98,9 @@ fn header_copies_are_written_when_idle() {
     let (_engine, namespace) = opened(&media);
     let model = fill(&namespace, 60);
     let (_, written) = namespace.active_datafile();
-    let deadline = Instant::now() + Duration::from_secs(60);
-    while namespace.active_datafile().1 == written {
-        assert!(Instant::now() < deadline, "nothing was said again");
-        std::thread::sleep(Duration::from_millis(20));
-    }
+    block_until("the headers are written again", || {
+        namespace.active_datafile().1 != written
+    });
     // The copies become durable with the next sync.
     set(&namespace, b"another", b"one").unwrap();
     let file = &datafiles(&media)[0];

@@ -3,11 +3,12 @@
 
 use super::{
     DIR, DiskFault, Engine, EngineError, EngineOptions, Model, Namespace, NamespaceOptions,
-    SimMedia, datafiles, key, opened, options, set, value, wait_until,
+    SimMedia, datafiles, key, opened, options, set, value,
 };
 use crate::engine::commit::{StagedBatch, WriteAction, WriteEffect, WriteOperation, WriteResult};
 use bytes::Bytes;
 use futures::executor::block_on;
+use qsfs_wait::block_until;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -165,7 +166,7 @@ fn flush_and_reload_wait_for_unsynced_entries() {
                 }
             });
             // It holds the writer while it waits.
-            wait_until("the change begins", || {
+            block_until("the change begins", || {
                 namespace.shared.store.writer.is_locked()
             });
             assert!(!changing.is_finished());
@@ -202,15 +203,15 @@ fn the_next_batch_is_appended_while_one_is_synced() {
         };
         media.allow_syncs(Some(0));
         let mut first = submit(b"a");
-        wait_until("the first is synced", || media.syncs_held() == 1);
+        block_until("the first is synced", || media.syncs_held() == 1);
         // There are several clients now, so appending no longer waits for syncs.
         let mut second = submit(b"b");
         media.allow_syncs(Some(1));
         block_on(first.stored()).unwrap();
-        wait_until("the second is synced", || media.syncs_held() == 1);
+        block_until("the second is synced", || media.syncs_held() == 1);
         let mut third = submit(b"c");
         let file = &datafiles(&media)[0];
-        wait_until("the third is appended", || {
+        block_until("the third is appended", || {
             let stored = media.contents(file).unwrap();
             stored.windows(2000).any(|bytes| bytes == value(2000, b'c'))
         });
@@ -360,7 +361,7 @@ fn a_sync_that_hangs_shows_as_a_wait_for_the_disk() {
     media.allow_syncs(Some(0));
     std::thread::scope(|scope| {
         scope.spawn(|| set(&namespace, b"second", b"2").unwrap());
-        wait_until("the sync waits", || {
+        block_until("the sync waits", || {
             !namespace.longest_disk_wait().is_zero()
         });
         media.allow_syncs(None);

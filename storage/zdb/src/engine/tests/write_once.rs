@@ -1,9 +1,10 @@
 //! A SET that may not replace a value.
 
-use super::{EngineError, Namespace, SimMedia, datafiles, opened, set, value, wait_until};
+use super::{EngineError, Namespace, SimMedia, datafiles, opened, set, value};
 use crate::engine::WriteAnswer;
 use bytes::Bytes;
 use futures::executor::block_on;
+use qsfs_wait::block_until;
 
 fn submit(namespace: &Namespace, value: &[u8]) -> WriteAnswer {
     let value = Bytes::copy_from_slice(value);
@@ -26,10 +27,10 @@ fn only_the_first_value_is_stored_whether_it_is_batched_pending_or_durable() {
     // The first round queues up behind another write, and the second round meets the first before its sync.
     media.allow_syncs(Some(0));
     let _other = namespace.submit_set("other".into(), "x".into(), None);
-    wait_until("a sync is held", || media.syncs_held() == 1);
+    block_until("a sync is held", || media.syncs_held() == 1);
     let batched = values.map(|value| submit(&namespace, value));
     media.allow_syncs(Some(1));
-    wait_until("the round is synced", || {
+    block_until("the round is synced", || {
         namespace.exists(b"other").unwrap() && media.syncs_held() == 1
     });
     let pending = values.map(|value| submit(&namespace, value));

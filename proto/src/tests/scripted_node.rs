@@ -1,4 +1,4 @@
-//! A fake metad with the minimal state that the tests need.
+//! Nodes with fixed answers and scripted faults, for the tests of the transport. They have none of the rules of metad.
 
 use crate::api::{
     Agent, AgentOrder, AgentReport, Applied, Backend, BackendFacts, ClusterSettings, Freshness,

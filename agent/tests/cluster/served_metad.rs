@@ -1,12 +1,12 @@
-//! A fake metad node without Raft, served over real connections. It signs certificates, stores records and sends
-//! orders.
+//! The fake metad, served over real connections. It also signs certificates and sends orders.
 
 use async_trait::async_trait;
 use parking_lot::Mutex;
+use qsfs_metad_state::internal::FakeMetad;
 use qsfs_proto::api::{
     Agent, AgentOrder, AgentReport, Applied, AuditEvent, Backend, BackendFacts, ClusterSettings,
-    Freshness, Intent, JoinGrant, JoinRequest, Member, MetadError, Mutation, PlacementAnswer,
-    RemovedVolumes, RetainedState, Retention, Role, ShardReport, TokenInfo, Verdict, Volume,
+    Freshness, JoinGrant, JoinRequest, Member, MetadError, Mutation, PlacementAnswer,
+    RemovedVolumes, RetainedState, Retention, Role, TokenInfo, Volume,
 };
 use qsfs_proto::ca::CertificateAuthority;
 use qsfs_proto::identity::PeerIdentity;
@@ -18,10 +18,11 @@ use qsfs_proto::server::{
 use qsfs_proto::status::Status;
 use qsfs_proto::token::JoinToken;
 use qsfs_proto::watch::WatchRequest;
+use qsfs_wait::until;
 use qsfs_zstor::id::{
     AgentId, BackendId, ClusterId, DatafileId, MetadId, Stream, VolumeId, VolumeName,
 };
-use qsfs_zstor::record::{EncodingRecord, ShardState};
+use qsfs_zstor::record::EncodingRecord;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,36 +31,20 @@ use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
-/// Waits for a condition, with a deadline.
-pub(crate) async fn eventually<T>(what: &str, mut condition: impl FnMut() -> Option<T>) -> T {
-    for _ in 0..3_000 {
-        if let Some(value) = condition() {
-            return value;
-        }
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
-    panic!("did not happen in time: {what}");
-}
-
-pub(crate) struct FakeMetad {
+pub(crate) struct ServedMetad {
     pub(crate) ca: CertificateAuthority,
     pub(crate) endpoint: String,
     pub(crate) used: Mutex<BTreeSet<String>>,
-    pub(crate) agents: Mutex<Vec<Agent>>,
-    pub(crate) backends: Mutex<Vec<Backend>>,
-    /// Existing volumes. As in metad, reads of other volumes fail, although their records may still be stored.
-    pub(crate) volumes: Mutex<BTreeSet<VolumeId>>,
-    pub(crate) records: Mutex<BTreeMap<(VolumeId, DatafileId), EncodingRecord>>,
+    pub(crate) state: Mutex<FakeMetad>,
     /// The names of the certificates that hold leases. Everybody may write a volume that is not listed.
     pub(crate) lease_holders: Mutex<BTreeMap<VolumeId, String>>,
-    pub(crate) reports: Mutex<Vec<ShardReport>>,
     pub(crate) said: Mutex<Vec<(AgentId, AgentReport)>>,
     pub(crate) sessions: Mutex<BTreeMap<AgentId, mpsc::Sender<AgentOrder>>>,
 }
 
-/// A running [`FakeMetad`].
+/// A running [`ServedMetad`].
 pub(crate) struct FakeNode {
-    pub(crate) fake_metad: Arc<FakeMetad>,
+    pub(crate) metad: Arc<ServedMetad>,
     stop: CancellationToken,
     task: JoinHandle<()>,
 }
@@ -70,21 +55,17 @@ impl FakeNode {
         let endpoint = listener.local_addr().unwrap().to_string();
         let ca = CertificateAuthority::create(ClusterId::random(&mut rand::rng())).unwrap();
         let identity = ca.issue(Role::Metad, "1").unwrap();
-        let fake_metad = Arc::new(FakeMetad {
+        let metad = Arc::new(ServedMetad {
             ca,
             endpoint,
             used: Mutex::default(),
-            agents: Mutex::default(),
-            backends: Mutex::default(),
-            volumes: Mutex::default(),
-            records: Mutex::default(),
+            state: Mutex::default(),
             lease_holders: Mutex::default(),
-            reports: Mutex::default(),
             said: Mutex::default(),
             sessions: Mutex::default(),
         });
         let stop = CancellationToken::new();
-        let service = Service(Arc::clone(&fake_metad));
+        let service = Service(Arc::clone(&metad));
         let ending = stop.clone();
         let task = tokio::spawn(async move {
             serve(
@@ -97,11 +78,7 @@ impl FakeNode {
             .await
             .unwrap();
         });
-        Self {
-            fake_metad,
-            stop,
-            task,
-        }
+        Self { metad, stop, task }
     }
 
     pub(crate) async fn stop(self) {
@@ -110,7 +87,7 @@ impl FakeNode {
     }
 }
 
-impl FakeMetad {
+impl ServedMetad {
     pub(crate) fn token(&self, role: Role) -> JoinToken {
         let endpoints = vec![self.endpoint.clone()];
         JoinToken::new(
@@ -124,7 +101,7 @@ impl FakeMetad {
     }
 
     pub(crate) async fn order(&self, agent: AgentId, order: AgentOrder) {
-        let sender = eventually("a session", || {
+        let sender = until("a session", async || {
             self.sessions
                 .lock()
                 .get(&agent)
@@ -136,85 +113,26 @@ impl FakeMetad {
     }
 
     pub(crate) fn record(&self, like: &EncodingRecord) -> EncodingRecord {
-        self.records.lock()[&(like.volume, like.datafile)].clone()
+        self.state
+            .lock()
+            .records(like.volume, &[like.datafile])
+            .remove(0)
     }
 
+    pub(crate) fn backends(&self) -> Vec<Backend> {
+        self.state.lock().state().backends().unwrap()
+    }
+
+    pub(crate) fn agents(&self) -> Vec<Agent> {
+        self.state.lock().state().agents().unwrap()
+    }
+
+    /// As in metad, reads of a deleted volume fail, although its records may still be stored.
     fn known_volume(&self, id: VolumeId) -> Result<(), CallError> {
-        match self.volumes.lock().contains(&id) {
-            true => Ok(()),
-            false => Err(MetadError::NoSuchVolume(id.to_string()).into()),
-        }
-    }
-
-    fn apply(&self, mutation: Mutation) -> Result<Applied, CallError> {
-        match mutation {
-            Mutation::RegisterAgent { location, node } => {
-                let mut agents = self.agents.lock();
-                let known = agents
-                    .iter()
-                    .find(|agent| agent.location == location && agent.node == node);
-                let id = known.map_or(AgentId(agents.len() as u64 + 1), |agent| agent.id);
-                if known.is_none() {
-                    agents.push(Agent { id, location, node });
-                }
-                Ok(Applied::Agent(id))
-            }
-            Mutation::RegisterBackend {
-                agent,
-                address,
-                capacity_bytes,
-            } => {
-                let of = self
-                    .agents
-                    .lock()
-                    .iter()
-                    .find(|known| known.id == agent)
-                    .cloned()
-                    .unwrap();
-                let mut backends = self.backends.lock();
-                let id = BackendId(backends.len() as u64);
-                backends.push(Backend {
-                    id,
-                    agent,
-                    location: of.location,
-                    node: of.node,
-                    address,
-                    capacity_bytes,
-                    verdict: Verdict::Up,
-                    verdict_since_ms: 0,
-                    intent: Intent::Serve,
-                });
-                Ok(Applied::Backend(id))
-            }
-            Mutation::SwapShard {
-                volume,
-                datafile,
-                shard,
-                from,
-                to,
-                version,
-            } => {
-                let mut records = self.records.lock();
-                let record = records.get_mut(&(volume, datafile)).unwrap();
-                if record.version != version {
-                    return Err(MetadError::VersionConflict {
-                        current: record.version,
-                    }
-                    .into());
-                }
-                let slot = &mut record.shards[shard as usize];
-                assert_eq!(slot.backend, from);
-                slot.backend = to;
-                slot.state = ShardState::Stored;
-                record.version += 1;
-                Ok(Applied::Version(record.version))
-            }
-            Mutation::ReportShards { reports } => {
-                self.reports.lock().extend(reports);
-                Ok(Applied::Done)
-            }
-            other => panic!("an agent says {other:?}"),
-        }
+        let volume = self.state.lock().state().volume(id).unwrap();
+        volume
+            .map(drop)
+            .ok_or_else(|| MetadError::NoSuchVolume(id.to_string()).into())
     }
 }
 
@@ -232,7 +150,7 @@ impl RaftTransport for NoRaft {
     }
 }
 
-struct Service(Arc<FakeMetad>);
+struct Service(Arc<ServedMetad>);
 
 fn not_here<T>() -> Result<T, CallError> {
     Err(MetadError::Invalid("an agent does not ask this".into()).into())
@@ -317,7 +235,7 @@ impl MetadService for Service {
         _: RequestId,
         mutation: Mutation,
     ) -> Result<Applied, CallError> {
-        self.0.apply(mutation)
+        Ok(self.0.state.lock().mutate(mutation)?)
     }
 
     async fn barrier(&self, _: Consistency) -> Result<Freshness, CallError> {
@@ -338,11 +256,7 @@ impl MetadService for Service {
         datafiles: &[DatafileId],
     ) -> Result<Vec<EncodingRecord>, CallError> {
         self.0.known_volume(volume)?;
-        let records = self.0.records.lock();
-        Ok(datafiles
-            .iter()
-            .filter_map(|datafile| records.get(&(volume, *datafile)).cloned())
-            .collect())
+        Ok(self.0.state.lock().records(volume, datafiles))
     }
 
     async fn list_records(
@@ -354,11 +268,11 @@ impl MetadService for Service {
         limit: u32,
     ) -> Result<Vec<EncodingRecord>, CallError> {
         self.0.known_volume(volume)?;
-        let records = self.0.records.lock();
-        let later = records
-            .values()
-            .filter(|record| record.volume == volume && record.datafile > after);
-        Ok(later.take(limit as usize).cloned().collect())
+        let fake = self.0.state.lock();
+        Ok(fake
+            .state()
+            .records_after(volume, after, limit as usize)
+            .unwrap())
     }
 
     async fn backend_shards(
@@ -366,20 +280,9 @@ impl MetadService for Service {
         _: &PeerIdentity,
         backend: BackendId,
         after: (VolumeId, DatafileId),
-        _: u32,
+        limit: u32,
     ) -> Result<Vec<(EncodingRecord, u32)>, CallError> {
-        let records = self.0.records.lock();
-        let later = records
-            .values()
-            .filter(|record| (record.volume, record.datafile) > after);
-        let shards = later.flat_map(|record| {
-            let here = (0u32..)
-                .zip(&record.shards)
-                .filter(|(_, shard)| shard.backend == backend);
-            here.map(|(index, _)| (record.clone(), index))
-                .collect::<Vec<_>>()
-        });
-        Ok(shards.collect())
+        Ok(self.0.state.lock().backend_shards(backend, after, limit))
     }
 
     async fn agent_session(
@@ -395,24 +298,24 @@ impl MetadService for Service {
             ..ClusterSettings::default()
         };
         sender.send(AgentOrder::Settings(settings)).await.unwrap();
-        let backends = self.0.backends.lock().clone();
+        let backends = self.0.backends();
         sender.send(AgentOrder::Backends(backends)).await.unwrap();
         self.0.sessions.lock().insert(agent, sender);
-        let fake_metad = Arc::clone(&self.0);
+        let metad = Arc::clone(&self.0);
         tokio::spawn(async move {
             while let Some(report) = reports.recv().await {
-                fake_metad.said.lock().push((agent, report));
+                metad.said.lock().push((agent, report));
             }
         });
         Ok(orders)
     }
 
     async fn backends(&self, _: &PeerIdentity) -> Result<Vec<Backend>, CallError> {
-        Ok(self.0.backends.lock().clone())
+        Ok(self.0.backends())
     }
 
     async fn agents(&self, _: &PeerIdentity) -> Result<Vec<Agent>, CallError> {
-        Ok(self.0.agents.lock().clone())
+        Ok(self.0.agents())
     }
 
     async fn volume(&self, _: &PeerIdentity, _: &VolumeName) -> Result<Volume, CallError> {
