@@ -1,21 +1,28 @@
-//! Daemons that a test starts one by one. They are killed at the end of the test.
+//! The harness of every cluster of real processes: a directory, named daemons with their logs, and the clean-up.
+//!
+//! A test can start daemons one by one. [`crate::DevCluster`], [`crate::losses::ThreeLocations`], the
+//! [lab](crate::lab) and the [testbed](crate::metad::testbed) are layouts of such daemons.
 
 use crate::binary::Binary;
 use crate::process;
 use nix::sys::signal::Signal;
 use parking_lot::Mutex;
+use std::collections::BTreeMap;
 use std::fs::{self, File};
-use std::io::{BufRead, BufReader};
+use std::io::{self, BufRead, BufReader};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
 use std::ops::Range;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Stdio};
+use std::process::{Child, ChildStdout, ExitStatus, Stdio};
 use std::sync::mpsc;
 use std::time::Duration;
 use tempfile::TempDir;
 
 /// Time limit for the first output of a daemon.
 const FIRST_OUTPUT_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The length of the end of each log that a failed test shows.
+const LOG_END_BYTES: usize = 3_000;
 
 /// Ports for daemons. Linux assigns ports from 32768 upwards by itself, so no connection takes one of these meanwhile.
 /// The default ports of `qsfs` are outside this range too.
@@ -24,8 +31,10 @@ const TEST_PORTS: Range<u16> = 11_000..17_000;
 /// A temporary directory with running daemons.
 pub struct Daemons {
     binary: Binary,
-    base: TempDir,
-    running: Vec<(String, Child)>,
+    base: PathBuf,
+    /// `None` if the directory belongs to the caller.
+    temporary: Option<TempDir>,
+    running: Mutex<Vec<(String, Child)>>,
 }
 
 impl Daemons {
@@ -34,20 +43,26 @@ impl Daemons {
     /// # Panics
     /// If the directory cannot be created.
     pub fn new(binary: &Path) -> Self {
-        let base = tempfile::Builder::new()
-            .prefix("qsfs-hand-")
-            .tempdir()
-            .expect("a temporary directory can be made");
+        let temporary = tempfile::Builder::new().prefix("qsfs-test-").tempdir();
+        let temporary = temporary.expect("a temporary directory can be made");
+        let mut daemons = Self::at(binary, temporary.path());
+        daemons.temporary = Some(temporary);
+        daemons
+    }
+
+    /// Uses a directory that stays.
+    pub(crate) fn at(binary: &Path, base: &Path) -> Self {
         Self {
-            binary: Binary::new(binary, base.path().join("home")),
-            base,
-            running: Vec::new(),
+            binary: Binary::new(binary, base.join("home")),
+            base: base.to_owned(),
+            temporary: None,
+            running: Mutex::default(),
         }
     }
 
     /// The temporary directory.
     pub fn base(&self) -> &Path {
-        self.base.path()
+        &self.base
     }
 
     /// A path in the directory, as text.
@@ -77,26 +92,9 @@ impl Daemons {
     /// # Panics
     /// If that line does not appear in time.
     pub fn start_and_hear(&mut self, name: &str, arguments: &[&str], last: &str) -> Vec<String> {
-        let child = self.spawn(name, arguments, Stdio::piped());
-        let output = child.stdout.take().expect("it is piped");
-        let (sender, receiver) = mpsc::channel();
-        let last = last.to_owned();
-        std::thread::spawn(move || {
-            let mut read = Vec::new();
-            for line in BufReader::new(output).lines().map_while(Result::ok) {
-                let done = line.starts_with(&last);
-                read.push(line);
-                if done {
-                    let _ = sender.send(read);
-                    return;
-                }
-            }
-        });
-        receiver
-            .recv_timeout(FIRST_OUTPUT_TIMEOUT)
-            .unwrap_or_else(|_| {
-                panic!("{name} did not print the expected line: {}", self.log(name))
-            })
+        let output = self.spawn(name, arguments, Stdio::piped());
+        read_up_to(output.expect("it is piped"), last)
+            .unwrap_or_else(|| panic!("{name} did not print the expected line: {}", self.log(name)))
     }
 
     /// Bootstraps a cluster with a metad of this name at location `ams`. Returns its address, its output, and a
@@ -178,22 +176,73 @@ impl Daemons {
         printed.last().expect("the last line was awaited")[READY.len()..].to_owned()
     }
 
-    fn spawn(&mut self, name: &str, arguments: &[&str], output: Stdio) -> &mut Child {
-        let log = File::create(self.log_file(name)).expect("a log can be made");
-        let child = self
-            .binary
-            .command()
-            .args(arguments)
-            .stdout(output)
-            .stderr(log)
-            .spawn()
-            .expect("qsfs can be started");
-        self.running.push((name.to_owned(), child));
-        &mut self.running.last_mut().expect("just pushed").1
+    /// Starts `qsfs ARGUMENTS` with an empty log.
+    fn spawn(&self, name: &str, arguments: &[&str], output: Stdio) -> Option<ChildStdout> {
+        let _ = fs::remove_file(self.log_file(name));
+        let mut command = self.binary.command();
+        let launched = self.launch(name, |log| {
+            command.args(arguments).stdout(output).stderr(log).spawn()
+        });
+        launched.expect("qsfs can be started")
     }
 
-    fn log_file(&self, name: &str) -> PathBuf {
+    /// Adopts the process that `start` starts with the log of this name. Returns its standard output, if that is piped.
+    pub(crate) fn launch(
+        &self,
+        name: &str,
+        start: impl FnOnce(File) -> io::Result<Child>,
+    ) -> io::Result<Option<ChildStdout>> {
+        let mut child = start(
+            File::options()
+                .create(true)
+                .append(true)
+                .open(self.log_file(name))?,
+        )?;
+        let output = child.stdout.take();
+        self.running.lock().push((name.to_owned(), child));
+        Ok(output)
+    }
+
+    fn with_child<T>(&self, name: &str, look: impl FnOnce(&mut Child) -> T) -> Option<T> {
+        let mut running = self.running.lock();
+        let (_, child) = running.iter_mut().find(|(known, _)| known == name)?;
+        Some(look(child))
+    }
+
+    /// Returns `None` unless the daemon has exited.
+    pub(crate) fn exit_status(&self, name: &str) -> Option<ExitStatus> {
+        self.with_child(name, |child| child.try_wait().ok()?)?
+    }
+
+    /// Sends a signal to a daemon, and returns whether there is one.
+    pub(crate) fn signal(&self, name: &str, signal: Signal) -> bool {
+        let sent = self.with_child(name, |child| {
+            process::signal(child.id().cast_signed(), signal)
+        });
+        sent.is_some()
+    }
+
+    /// Kills and forgets the daemons whose names begin with `prefix`. They may have exited already.
+    pub(crate) fn kill_all(&self, prefix: &str) {
+        let mut running = self.running.lock();
+        for (_, mut child) in running.extract_if(.., |(name, _)| name.starts_with(prefix)) {
+            let _ = child.kill();
+            let _ = child.wait();
+        }
+    }
+
+    pub(crate) fn log_file(&self, name: &str) -> PathBuf {
         self.base().join(format!("{name}.log"))
+    }
+
+    /// The logs of all daemons that were ever started, by their names.
+    pub(crate) fn logs(&self) -> BTreeMap<String, String> {
+        let entries = fs::read_dir(self.base()).into_iter().flatten();
+        let logs = entries.flatten().filter_map(|entry| {
+            let name = entry.file_name().to_str()?.strip_suffix(".log")?.to_owned();
+            Some((name, fs::read_to_string(entry.path()).ok()?))
+        });
+        logs.collect()
     }
 
     /// The log of a daemon.
@@ -206,8 +255,8 @@ impl Daemons {
     /// # Panics
     /// If no such daemon was started.
     pub fn pid(&self, name: &str) -> i32 {
-        let found = self.running.iter().find(|(known, _)| known == name);
-        found.expect("it was started").1.id().cast_signed()
+        let pid = self.with_child(name, |child| child.id().cast_signed());
+        pid.expect("it was started")
     }
 
     /// Stops a daemon with SIGTERM, and returns its exit code.
@@ -239,39 +288,68 @@ impl Daemons {
     /// # Panics
     /// If no such daemon was started, or if it does not exit in time.
     pub fn wait_end(&mut self, name: &str) -> Option<i32> {
-        let at = self.running.iter().position(|(known, _)| known == name);
-        let (_, mut child) = self.running.remove(at.expect("it was started"));
+        let pid = self.pid(name);
         let status = crate::wait_for(&format!("{name} to end"), || {
-            let status = child.try_wait().map_err(|error| error.to_string())?;
-            status.ok_or_else(|| "still running".to_owned())
+            self.exit_status(name).ok_or("still running")
         });
+        self.running
+            .lock()
+            .retain(|(_, child)| child.id().cast_signed() != pid);
         status.code()
     }
 }
 
 impl Drop for Daemons {
     fn drop(&mut self) {
-        for (name, child) in &mut self.running {
-            let _ = child.kill();
-            let _ = child.wait();
-            if std::thread::panicking() {
-                let log = fs::read_to_string(self.base.path().join(format!("{name}.log")));
-                let log = log.unwrap_or_default();
-                let from = log.floor_char_boundary(log.len().saturating_sub(2_000));
-                eprintln!("--- {name}\n{}", &log[from..]);
+        self.kill_all("");
+        let Some(temporary) = self.temporary.take() else {
+            return;
+        };
+        if std::thread::panicking() {
+            for (name, log) in self.logs() {
+                eprintln!("--- {name}\n{}", end_of(&log));
             }
         }
-        for (pid, _) in process::all_naming(self.base.path()) {
+        // The directory is unique to this test, so these are its processes.
+        for (pid, _) in process::all_naming(self.base()) {
             process::signal(pid, Signal::SIGKILL);
         }
-        for entry in fs::read_dir(self.base.path())
-            .into_iter()
-            .flatten()
-            .flatten()
-        {
+        for entry in fs::read_dir(self.base()).into_iter().flatten().flatten() {
             process::unmount_lazily(&entry.path());
         }
+        // The directory may be a filesystem in memory, of which only the logs are kept.
+        let logs = process::is_mounted(self.base()).then(|| self.logs());
+        process::unmount_lazily(self.base());
+        if std::env::var_os("QSFS_TEST_KEEP").is_some() {
+            for (name, log) in logs.unwrap_or_default() {
+                let _ = fs::write(self.log_file(&name), log);
+            }
+            eprintln!("kept: {}", temporary.keep().display());
+        }
     }
+}
+
+/// Returns the part of a log that a failed test shows.
+pub(crate) fn end_of(log: &str) -> &str {
+    &log[log.floor_char_boundary(log.len().saturating_sub(LOG_END_BYTES))..]
+}
+
+/// Returns the output of a daemon up to the first line that starts with `last`, or `None` if that is overdue.
+pub(crate) fn read_up_to(output: ChildStdout, last: &str) -> Option<Vec<String>> {
+    let (sender, receiver) = mpsc::channel();
+    let last = last.to_owned();
+    std::thread::spawn(move || {
+        let mut read = Vec::new();
+        for line in BufReader::new(output).lines().map_while(Result::ok) {
+            let done = line.starts_with(&last);
+            read.push(line);
+            if done {
+                let _ = sender.send(read);
+                return;
+            }
+        }
+    });
+    receiver.recv_timeout(FIRST_OUTPUT_TIMEOUT).ok()
 }
 
 /// The options that tell a new daemon its name, its location, its address and its data directory.

@@ -1,23 +1,22 @@
 //! A `qsfs dev` cluster of real processes. It is removed at the end of the test, even if the test panics.
 
 use crate::binary::{Binary, CommandOutput};
+use crate::daemons::{Daemons, end_of};
 use crate::process;
 use crate::requirements::{is_installed, is_set, skip};
 use crate::wait::{holds, wait_for, wait_for_success, wait_within};
 use nix::sys::signal::Signal;
 use qsfs_proto::status::{Status, VolumeStatus};
 use std::fs::{self, File};
-use std::io::{Read, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command};
+use std::process::Command;
 use std::time::Duration;
-use tempfile::TempDir;
 
 /// Time limit for the start of a cluster, sufficient for a debug build on a busy machine.
 const START_TIMEOUT: Duration = Duration::from_secs(180);
 
-/// Number of bytes of each log that a failed test shows.
-const LOG_TAIL_BYTES: u64 = 3_000;
+/// The name of the foreground process among the daemons.
+const DEV: &str = "dev";
 
 /// Options of `qsfs dev`.
 #[derive(Debug, Clone, Default)]
@@ -38,11 +37,10 @@ impl DevOptions {
 /// A running `qsfs dev`.
 pub struct DevCluster {
     binary: Binary,
-    base: Option<TempDir>,
+    daemons: Daemons,
     mount: PathBuf,
     data: PathBuf,
     options: DevOptions,
-    dev: Option<Child>,
 }
 
 /// Returns the reason why tests that need a mount cannot run on this machine; `None` if they can.
@@ -77,21 +75,15 @@ impl DevCluster {
     /// # Panics
     /// If the volume is not mounted in time.
     pub fn start_on(binary: &Path, options: DevOptions, prepare: impl FnOnce(&Path)) -> Self {
-        let base = tempfile::Builder::new()
-            .prefix("qsfs-test-")
-            .tempdir()
-            .expect("a temporary directory can be made");
-        let mount = base.path().join("mnt");
-        let data = base.path().join("dev");
+        let daemons = Daemons::new(binary);
+        let [mount, data] = ["mnt", "dev"].map(|name| daemons.base().join(name));
         fs::create_dir(&mount).expect("mount point can be made");
         let mut cluster = Self {
-            binary: Binary::new(binary, base.path().join("home"))
-                .with_cluster(data.join("cluster.toml")),
+            binary: daemons.binary().with_cluster(data.join("cluster.toml")),
+            daemons,
             mount,
             data,
             options,
-            dev: None,
-            base: Some(base),
         };
         prepare(&cluster.data);
         cluster.up();
@@ -103,27 +95,19 @@ impl DevCluster {
     /// # Panics
     /// If the volume is not mounted in time.
     pub fn up(&mut self) {
-        let log = File::options()
-            .create(true)
-            .append(true)
-            .open(self.base().join("dev.log"))
-            .expect("log can be opened");
-        let child = self
-            .binary
-            .command()
-            .arg("dev")
-            .arg("up")
-            .arg(&self.mount)
+        let mut command = self.binary.command();
+        command.args(["dev", "up"]).arg(&self.mount);
+        command
             .arg("--data-dir")
             .arg(&self.data)
-            .args(&self.options.arguments)
-            .stdout(log.try_clone().expect("log can be shared"))
-            .stderr(log)
-            .spawn()
-            .expect("qsfs can be started");
-        self.dev = Some(child);
+            .args(&self.options.arguments);
+        self.kill_foreground();
+        let launched = self.daemons.launch(DEV, |log| {
+            command.stdout(log.try_clone()?).stderr(log).spawn()
+        });
+        launched.expect("qsfs can be started");
         wait_within(START_TIMEOUT, "qsfs dev to mount", || {
-            if let Some(status) = self.dev.as_mut().and_then(|dev| dev.try_wait().ok()?) {
+            if let Some(status) = self.daemons.exit_status(DEV) {
                 panic!("qsfs dev ended with {status}");
             }
             // Commands reach a mount through its control socket, which is bound after the volume is mounted.
@@ -140,29 +124,23 @@ impl DevCluster {
     /// # Panics
     /// If it does not exit in time, or fails.
     pub fn interrupt(&mut self) {
-        let Some(mut dev) = self.dev.take() else {
-            return;
-        };
-        process::signal(dev.id().cast_signed(), Signal::SIGINT);
-        let status = wait_for("qsfs dev to end", || {
-            dev.try_wait()
-                .map_err(|error| error.to_string())
-                .and_then(|status| status.ok_or_else(|| "still running".to_owned()))
-        });
-        assert!(status.success(), "qsfs dev ended with {status}");
+        if self.daemons.signal(DEV, Signal::SIGINT) {
+            assert_eq!(
+                self.daemons.wait_end(DEV),
+                Some(0),
+                "the exit code of qsfs dev"
+            );
+        }
     }
 
     /// Kills only the foreground `qsfs dev`, with SIGKILL.
     pub fn kill_foreground(&mut self) {
-        if let Some(mut dev) = self.dev.take() {
-            let _ = dev.kill();
-            let _ = dev.wait();
-        }
+        self.daemons.kill_all(DEV);
     }
 
     /// Temporary directory with everything that belongs to this cluster.
     pub fn base(&self) -> &Path {
-        self.base.as_ref().expect("taken only on drop").path()
+        self.daemons.base()
     }
 
     /// Mount point of the volume.
@@ -350,7 +328,7 @@ impl DevCluster {
     }
 
     fn log_files(&self) -> Vec<PathBuf> {
-        let mut files = vec![self.base().join("dev.log")];
+        let mut files = vec![self.daemons.log_file(DEV)];
         for entry in fs::read_dir(&self.data).into_iter().flatten().flatten() {
             files.push(entry.path().join("log"));
         }
@@ -377,22 +355,11 @@ impl DevCluster {
 
     /// Last part of all logs, for failed tests.
     pub fn logs(&self) -> String {
-        self.log_files()
-            .iter()
-            .filter_map(|file| Some(format!("--- {}\n{}\n", file.display(), tail(file)?)))
-            .collect()
-    }
-
-    fn take_down(&mut self) {
-        self.kill_foreground();
-        // Kill all processes whose command line contains the base directory, which is unique to this test.
-        for (pid, _) in process::all_naming(self.base()) {
-            process::signal(pid, Signal::SIGKILL);
-        }
-        process::unmount_lazily(&self.mount);
-        for entry in fs::read_dir(self.base()).into_iter().flatten().flatten() {
-            process::unmount_lazily(&entry.path());
-        }
+        let show = |file: PathBuf| {
+            let log = String::from_utf8_lossy(&fs::read(&file).ok()?).into_owned();
+            Some(format!("--- {}\n{}\n", file.display(), end_of(&log)))
+        };
+        self.log_files().into_iter().filter_map(show).collect()
     }
 }
 
@@ -401,23 +368,7 @@ impl Drop for DevCluster {
         if std::thread::panicking() {
             eprintln!("{}", self.logs());
         }
-        self.take_down();
-        if std::env::var_os("QSFS_TEST_KEEP").is_some()
-            && let Some(base) = self.base.take()
-        {
-            eprintln!("kept: {}", base.keep().display());
-        }
     }
-}
-
-fn tail(path: &Path) -> Option<String> {
-    let mut file = File::open(path).ok()?;
-    let length = file.metadata().ok()?.len();
-    file.seek(SeekFrom::Start(length.saturating_sub(LOG_TAIL_BYTES)))
-        .ok()?;
-    let mut bytes = Vec::new();
-    file.read_to_end(&mut bytes).ok()?;
-    Some(String::from_utf8_lossy(&bytes).into_owned())
 }
 
 /// Runs a shell command in `dir`, and returns its output.

@@ -10,8 +10,8 @@
 //! dev directory. The tests of every checker include a faulty history that it must detect.
 //!
 //! - [`binary`]: runs `qsfs` with a deadline
-//! - [`dev_cluster`]: a `qsfs dev` cluster that is removed with its test
-//! - [`daemons`]: daemons that a test starts one by one, removed in the same way
+//! - [`daemons`]: starts the processes of every cluster, and removes them with their test
+//! - [`dev_cluster`]: the cluster of `qsfs dev`
 //! - [`wait`]: waits for a condition instead of sleeping
 //! - [`requirements`]: skips what a machine cannot run, and says so
 //! - [`clock`]: wrong clocks for single processes

@@ -2,25 +2,22 @@
 
 use super::{LabHost, LabNetwork};
 use crate::binary::{Binary, CommandOutput, run_within};
+use crate::daemons::Daemons;
 use crate::process;
 use crate::s3::GatewayProcess;
 use crate::wait::{holds, wait_within};
-use nix::mount::{MntFlags, MsFlags, mount, umount2};
-use parking_lot::Mutex;
+use nix::mount::{MsFlags, mount};
 use qsfs_proto::status::{BackendStatus, Status};
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::time::Duration;
-use tempfile::TempDir;
 
 /// Default time limit of a command or a wait: several times what a test needs on a busy machine.
 const PATIENCE: Duration = Duration::from_secs(240);
-/// Number of lines of each log that a failure shows.
-const LOG_TAIL_LINES: usize = 15;
 /// Capacity of a backend.
 const CAPACITY: &str = "100GiB";
 /// Number of shared mounts that start at the same time.
@@ -28,14 +25,12 @@ const MOUNTS_AT_ONCE: usize = 4;
 
 /// Three metadata nodes, three agents with two disks each, and the clients. Dropping it kills all processes.
 pub struct LabCluster {
+    /// Their names are such as `ams-agent`. They are dropped before their network.
+    daemons: Daemons,
     /// The hosts and their links.
     pub network: LabNetwork,
     /// Time limit of a command or a wait.
     pub patience: Duration,
-    program: PathBuf,
-    base: TempDir,
-    /// The running processes by name, such as `ams-agent`. Each has the log `NAME.log`.
-    daemons: Mutex<BTreeMap<String, Child>>,
 }
 
 impl LabCluster {
@@ -44,17 +39,14 @@ impl LabCluster {
     /// # Panics
     /// If a step fails.
     pub fn start(program: &Path, network: LabNetwork) -> Self {
-        let base = tempfile::Builder::new().prefix("qsfs-lab-").tempdir();
-        let base = base.expect("a temporary directory can be made");
+        let daemons = Daemons::new(program);
         let tmpfs = Some("tmpfs");
         let size = Some("size=1t");
-        mount(tmpfs, base.path(), tmpfs, MsFlags::empty(), size).expect("root can mount");
+        mount(tmpfs, daemons.base(), tmpfs, MsFlags::empty(), size).expect("root can mount");
         let cluster = Self {
             network,
             patience: PATIENCE,
-            program: program.to_owned(),
-            base,
-            daemons: Mutex::default(),
+            daemons,
         };
         for &host in LabHost::SITES.iter().chain(cluster.network.clients()) {
             fs::create_dir(cluster.home(host)).expect("a directory can be made");
@@ -171,11 +163,11 @@ impl LabCluster {
 
     /// Home and working directory of the commands of a host.
     pub fn home(&self, host: LabHost) -> PathBuf {
-        self.base.path().join(host.name())
+        self.daemons.base().join(host.name())
     }
 
     fn command(&self, host: LabHost, line: &str) -> Command {
-        let mut command = Binary::new(&self.program, self.home(host)).command();
+        let mut command = Binary::new(self.daemons.binary().path(), self.home(host)).command();
         command
             .args(line.split_whitespace())
             .env_remove("XDG_STATE_HOME")
@@ -198,34 +190,22 @@ impl LabCluster {
 
     fn spawn(&self, host: LabHost, daemon: &str, line: &str) {
         let name = format!("{}-{daemon}", host.name());
-        let log = self.base.path().join(format!("{name}.log"));
-        let log = File::options().create(true).append(true).open(log);
         let mut command = self.command(host, line);
-        command
-            .stdout(Stdio::null())
-            .stderr(log.expect("a log can be opened"));
-        let child = self.network.on(host, || command.spawn());
-        let child = child.expect("qsfs can be started");
-        self.daemons.lock().insert(name, child);
+        let launched = self.daemons.launch(&name, |log| {
+            command.stdout(Stdio::null()).stderr(log);
+            self.network.on(host, || command.spawn())
+        });
+        launched.expect("qsfs can be started");
     }
 
     fn serve(&self, host: LabHost, daemon: &str) {
         self.spawn(host, daemon, &format!("{daemon} serve --data {daemon}"));
     }
 
-    /// Kills the processes whose names start with `prefix`.
-    fn kill(&self, prefix: &str) {
-        let mut daemons = self.daemons.lock();
-        for (_, mut child) in daemons.extract_if(.., |name, _| name.starts_with(prefix)) {
-            let _ = child.kill();
-            let _ = child.wait();
-        }
-    }
-
     /// Kills the `metad` or the `agent` of a site.
     #[doc(hidden)]
     pub fn kill_daemon(&self, site: LabHost, daemon: &str) {
-        self.kill(&format!("{}-{daemon}", site.name()));
+        self.daemons.kill_all(&format!("{}-{daemon}", site.name()));
     }
 
     /// Kills both daemons of a site, and starts them again.
@@ -240,7 +220,7 @@ impl LabCluster {
     /// A host is lost for good, without a word to the others.
     pub fn lose(&self, host: LabHost) {
         self.network.unplug(host);
-        self.kill(&format!("{}-", host.name()));
+        self.daemons.kill_all(&format!("{}-", host.name()));
     }
 
     /// Creates a volume that survives the loss of a location: 4 data and 2 parity shards.
@@ -251,7 +231,7 @@ impl LabCluster {
 
     /// The recovery kit that [`Self::create_volume`] has written.
     pub fn kit(&self, volume: &str) -> PathBuf {
-        self.base.path().join(format!("{volume}.kit"))
+        self.daemons.base().join(format!("{volume}.kit"))
     }
 
     /// Mounts a volume on a host.
@@ -265,8 +245,7 @@ impl LabCluster {
         self.spawn(host, &format!("mount-{volume}"), &line);
         let name = format!("{}-mount-{volume}", host.name());
         self.wait("the mount", || {
-            let ended = self.daemons.lock().get_mut(&name).map(Child::try_wait);
-            assert!(matches!(ended, Some(Ok(None))), "{name} has ended");
+            assert_eq!(self.daemons.exit_status(&name), None, "{name} has ended");
             holds(process::is_mounted(&dir), "not mounted")
         });
         LabMount {
@@ -301,9 +280,8 @@ impl LabCluster {
         let command = self.command(host, &format!("s3 serve {volume} --kit ../{volume}.kit"));
         let home = self.home(host).join(format!("s3-{volume}"));
         let log = self
-            .base
-            .path()
-            .join(format!("{}-s3-{volume}.log", host.name()));
+            .daemons
+            .log_file(&format!("{}-s3-{volume}", host.name()));
         // The link exists already if the gateway has run before.
         let _ = std::os::unix::fs::symlink(home.join("log"), log);
         self.network
@@ -315,7 +293,7 @@ impl LabCluster {
     /// # Panics
     /// If memory is short.
     pub fn noise(&self, name: &str, bytes: u64) -> PathBuf {
-        let path = self.base.path().join(format!("{name}.noise"));
+        let path = self.daemons.base().join(format!("{name}.noise"));
         let write = || {
             let mut random = File::open("/dev/urandom")?.take(bytes);
             io::copy(&mut random, &mut File::create(&path)?)
@@ -369,38 +347,26 @@ impl LabCluster {
 
     /// The logs of all processes, by name.
     pub fn logs(&self) -> BTreeMap<String, String> {
-        let entries = fs::read_dir(self.base.path()).into_iter().flatten();
-        let logs = entries.flatten().filter_map(|entry| {
-            let name = entry.file_name().to_str()?.strip_suffix(".log")?.to_owned();
-            Some((name, fs::read_to_string(entry.path()).ok()?))
-        });
-        let overlay_logs = self.network.hosts().iter().filter_map(|&host| {
+        self.daemons
+            .logs()
+            .into_iter()
+            .chain(self.overlay_logs())
+            .collect()
+    }
+
+    fn overlay_logs(&self) -> impl Iterator<Item = (String, String)> {
+        self.network.hosts().iter().filter_map(|&host| {
             let log = self.network.overlay()?.log(host);
             Some((format!("{}-overlay", host.name()), log))
-        });
-        logs.chain(overlay_logs).collect()
+        })
     }
 }
 
 impl Drop for LabCluster {
     fn drop(&mut self) {
-        self.kill("");
-        let logs = self.logs();
-        if std::thread::panicking() {
-            for (name, log) in &logs {
-                let skipped = log.lines().count().saturating_sub(LOG_TAIL_LINES);
-                let tail: Vec<_> = log.lines().skip(skipped).collect();
-                eprintln!("--- {name}\n{}", tail.join("\n"));
-            }
-        }
-        // This detaches the mounts of the volumes as well.
-        let _ = umount2(self.base.path(), MntFlags::MNT_DETACH);
-        if std::env::var_os("QSFS_TEST_KEEP").is_some() {
-            for (name, log) in logs {
-                let _ = fs::write(self.base.path().join(format!("{name}.log")), log);
-            }
-            self.base.disable_cleanup(true);
-            eprintln!("the logs are in {}", self.base.path().display());
+        // The harness shows and keeps these like the logs of its own daemons.
+        for (name, log) in self.overlay_logs() {
+            let _ = fs::write(self.daemons.log_file(&name), log);
         }
     }
 }
@@ -490,6 +456,6 @@ impl LabMount<'_> {
     /// Kills the process of the mount.
     pub fn kill(self) {
         let name = format!("{}-mount-{}", self.host.name(), self.volume);
-        self.cluster.kill(&name);
+        self.cluster.daemons.kill_all(&name);
     }
 }

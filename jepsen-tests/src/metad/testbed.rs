@@ -13,16 +13,17 @@
 //! which the caller deletes.
 
 use super::plan::Fault;
+use crate::daemons::{Daemons, end_of, read_up_to};
+use crate::wait::poll;
 use anyhow::{Context as _, bail};
 use nix::fcntl::{FallocateFlags, fallocate};
 use nix::sched::{CloneFlags, setns};
 use nix::sys::signal::Signal;
 use std::fs::{self, File};
-use std::io::{BufRead, BufReader, Write};
+use std::io::Write;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
-use std::sync::mpsc;
-use std::time::{Duration, Instant};
+use std::process::{Command, Stdio};
+use std::time::Duration;
 
 #[doc(hidden)]
 pub use crate::compat::metad_testbed::*;
@@ -32,7 +33,7 @@ pub const NODES_MAX: usize = 5;
 /// Size of the disk of a node in MiB: more than a node uses plus the 256 MiB below which it reports a nearly
 /// full disk.
 const DISK_MIB: u32 = 768;
-/// Time limit for the first output of a node, and for its exit.
+/// Time limit for the exit of a node.
 const NODE_TIMEOUT: Duration = Duration::from_secs(60);
 const PORT: u16 = 7400;
 
@@ -49,7 +50,6 @@ pub enum Disk {
 pub struct TestbedNode {
     /// Name of the node and of its namespace.
     pub name: String,
-    child: Option<Child>,
     number: usize,
     /// Whether the node was started and should be running.
     expected: bool,
@@ -57,8 +57,7 @@ pub struct TestbedNode {
 
 /// A network with nodes and clients.
 pub struct Testbed {
-    work: PathBuf,
-    binary: PathBuf,
+    daemons: Daemons,
     disk: Disk,
     nodes: Vec<TestbedNode>,
     clients: usize,
@@ -95,8 +94,7 @@ impl Testbed {
         ip("addr add 10.77.0.254/24 dev hub")?;
         ip("link set hub up")?;
         let mut testbed = Self {
-            work: work.to_owned(),
-            binary: binary.to_owned(),
+            daemons: Daemons::at(binary, work),
             disk,
             nodes: Vec::new(),
             clients,
@@ -106,7 +104,6 @@ impl Testbed {
             add_namespace(&name, &host(number))?;
             testbed.nodes.push(TestbedNode {
                 name,
-                child: None,
                 number,
                 expected: false,
             });
@@ -138,7 +135,7 @@ impl Testbed {
     }
 
     fn disk_of(&self, number: usize) -> PathBuf {
-        self.work.join(format!("disk{}", number + 1))
+        self.daemons.base().join(format!("disk{}", number + 1))
     }
 
     /// Data directory of a node.
@@ -153,7 +150,7 @@ impl Testbed {
 
     /// Cluster file written by the bootstrap.
     pub fn cluster_file(&self) -> PathBuf {
-        self.work.join("cluster.toml")
+        self.daemons.base().join("cluster.toml")
     }
 
     /// Number of the node at an address.
@@ -213,53 +210,35 @@ impl Testbed {
         named: bool,
         until: Option<&str>,
     ) -> anyhow::Result<Vec<String>> {
-        let log = File::options()
-            .create(true)
-            .append(true)
-            .open(self.log_file(number))?;
         let mut command = self.command(&["ip", "netns", "exec", self.name(number)]);
-        command.arg(&self.binary).args(arguments);
+        command.arg(self.daemons.binary().path()).args(arguments);
         command.arg("--data").arg(self.data(number));
         if named {
             command.args(["--name", self.name(number)]);
             command.args(["--location", &format!("loc{}", number + 1)]);
             command.args(["--listen", &self.address(number)]);
         }
-        command.stderr(log);
         command.stdout(match until {
             Some(_) => Stdio::piped(),
             None => Stdio::null(),
         });
-        let mut child = command.spawn().context("cannot start a metad")?;
-        let output = child.stdout.take();
-        self.nodes[number].child = Some(child);
+        let name = &self.nodes[number].name;
+        self.daemons.kill_all(name);
+        let output = self.daemons.launch(name, |log| command.stderr(log).spawn());
+        let output = output.context("cannot start a metad")?;
         self.nodes[number].expected = true;
         let (Some(until), Some(output)) = (until, output) else {
             return Ok(Vec::new());
         };
-        let (sender, receiver) = mpsc::channel();
-        let until = until.to_owned();
-        std::thread::spawn(move || {
-            let mut read = Vec::new();
-            for line in BufReader::new(output).lines().map_while(Result::ok) {
-                let last = line.starts_with(&until);
-                read.push(line);
-                if last {
-                    let _ = sender.send(read);
-                    return;
-                }
-            }
-        });
-        let printed = receiver.recv_timeout(NODE_TIMEOUT);
-        printed
-            .map_err(|_| anyhow::anyhow!("the first metad did not start: {}", self.log_end(number)))
+        read_up_to(output, until)
+            .with_context(|| format!("the first metad did not start: {}", self.log_end(number)))
     }
 
     fn command(&self, line: &[&str]) -> Command {
         let mut command = Command::new(line[0]);
         command
             .args(&line[1..])
-            .env("HOME", &self.work)
+            .env("HOME", self.daemons.base())
             .env("NO_COLOR", "1")
             .env_remove("QSFS_CLUSTER")
             .env_remove("XDG_CONFIG_HOME")
@@ -271,7 +250,7 @@ impl Testbed {
     pub fn qsfs(&self, arguments: &[&str]) -> anyhow::Result<(i32, String)> {
         let mut command = self.command(&["timeout", "45"]);
         let output = command
-            .arg(&self.binary)
+            .arg(self.daemons.binary().path())
             .arg("--cluster")
             .arg(self.cluster_file())
             .args(arguments)
@@ -283,14 +262,12 @@ impl Testbed {
     }
 
     fn log_file(&self, number: usize) -> PathBuf {
-        self.work.join(format!("m{}.log", number + 1))
+        self.daemons.log_file(self.name(number))
     }
 
     /// Last part of the log of a node.
     pub fn log_end(&self, number: usize) -> String {
-        let log = fs::read_to_string(self.log_file(number)).unwrap_or_default();
-        let from = log.floor_char_boundary(log.len().saturating_sub(3_000));
-        log[from..].to_owned()
+        end_of(&self.daemons.log(self.name(number))).to_owned()
     }
 
     /// Size of the log of a node.
@@ -316,9 +293,7 @@ impl Testbed {
     }
 
     fn signal(&self, number: usize, signal: Signal) {
-        if let Some(child) = &self.nodes[number].child {
-            crate::process::signal(child.id().cast_signed(), signal);
-        }
+        self.daemons.signal(self.name(number), signal);
     }
 
     /// SIGSTOP.
@@ -334,11 +309,7 @@ impl Testbed {
     /// Kills a node with SIGKILL, and waits until it has exited.
     pub fn kill(&mut self, number: usize) -> anyhow::Result<()> {
         self.nodes[number].expected = false;
-        if let Some(mut child) = self.nodes[number].child.take() {
-            // The process may have exited already.
-            let _ = child.kill();
-            child.wait()?;
-        }
+        self.daemons.kill_all(self.name(number));
         Ok(())
     }
 
@@ -355,22 +326,17 @@ impl Testbed {
             self.resume(*number);
         }
         for number in numbers {
-            self.nodes[*number].expected = false;
-            let Some(mut child) = self.nodes[*number].child.take() else {
-                continue;
-            };
-            let deadline = Instant::now() + NODE_TIMEOUT;
-            while child.try_wait()?.is_none() {
-                if Instant::now() > deadline {
-                    let _ = child.kill();
-                    child.wait()?;
-                    bail!(
-                        "{} did not exit: {}",
-                        self.name(*number),
-                        self.log_end(*number)
-                    );
-                }
-                std::thread::sleep(Duration::from_millis(10));
+            let name = self.name(*number);
+            let has_exited = || self.daemons.exit_status(name).ok_or(());
+            let is_overdue = self.nodes[*number].expected
+                && poll(NODE_TIMEOUT, Duration::from_millis(10), has_exited).is_err();
+            self.kill(*number)?;
+            if is_overdue {
+                bail!(
+                    "{} did not exit: {}",
+                    self.name(*number),
+                    self.log_end(*number)
+                );
             }
         }
         Ok(())
@@ -378,15 +344,13 @@ impl Testbed {
 
     /// Nodes that should be running but have exited, with their exit status.
     pub fn dead(&mut self) -> anyhow::Result<Vec<(usize, String)>> {
-        let mut dead = Vec::new();
-        for node in self.nodes.iter_mut().filter(|node| node.expected) {
-            if let Some(child) = &mut node.child
-                && let Some(status) = child.try_wait()?
-            {
-                dead.push((node.number, status.to_string()));
-            }
-        }
-        Ok(dead)
+        let exited = |node: &TestbedNode| {
+            Some((
+                node.number,
+                self.daemons.exit_status(&node.name)?.to_string(),
+            ))
+        };
+        Ok(self.nodes.iter().filter_map(exited).collect())
     }
 
     /// Fills the disk of a node completely. Can be repeated if space was freed meanwhile.

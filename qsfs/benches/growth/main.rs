@@ -24,9 +24,9 @@ fn seconds<T>(work: impl FnOnce() -> Result<T>) -> Result<f64> {
 }
 
 /// Starts a cluster with the intervals of a real one.
-fn start(root: &Path) -> Result<Cluster> {
+fn start() -> Cluster {
     let options = ["--push-interval", "15m", "--capacity", "64GiB"];
-    Cluster::start(root, &[cluster::USUAL_INTERVALS, &options].concat())
+    Cluster::start(&[cluster::USUAL_INTERVALS, &options].concat())
 }
 
 /// Kills the mount, and returns the seconds until it is mounted again.
@@ -67,12 +67,11 @@ fn take_over(cluster: &Cluster, check: impl FnOnce(&Path) -> Result<()>) -> Resu
 fn main() -> Result<()> {
     let named = |word| std::env::args().any(|argument| argument == word);
     let divisor = if named("--tenth") { 10 } else { 1 };
-    let root = tempfile::Builder::new().prefix("qsfs-bench-").tempdir()?;
     if named("files") || !named("datafiles") {
-        files::measure(&start(&root.path().join("files"))?, 10_000_000 / divisor)?;
+        files::measure(&start(), 10_000_000 / divisor)?;
     }
     if named("datafiles") || !named("files") {
-        datafiles::measure(&start(&root.path().join("datafiles"))?, 1_000_000 / divisor)?;
+        datafiles::measure(&start(), 1_000_000 / divisor)?;
     }
     Ok(())
 }

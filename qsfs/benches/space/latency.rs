@@ -54,18 +54,14 @@ fn use_files(dir: &Path) -> Result<(f64, f64)> {
 }
 
 pub(crate) fn measure() -> Result<()> {
-    let root = tempfile::Builder::new().prefix("qsfs-bench-").tempdir()?;
-    let cluster = start(
-        root.path(),
-        &[
-            "--datafile-size",
-            "64MiB",
-            "--push-interval",
-            "15m",
-            "--tombstone-grace",
-            "1h",
-        ],
-    )?;
+    let cluster = start(&[
+        "--datafile-size",
+        "64MiB",
+        "--push-interval",
+        "15m",
+        "--tombstone-grace",
+        "1h",
+    ])?;
     let dir = cluster.mount();
     let (mut random, mut contents) = (StdRng::seed_from_u64(2), vec![0; FILE_BYTES]);
     for number in 0..FILES {

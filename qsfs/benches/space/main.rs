@@ -19,7 +19,6 @@ mod workloads;
 
 use anyhow::{Context, Result};
 use cluster::Cluster;
-use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 use workloads::{Source, WORKLOADS};
@@ -55,19 +54,15 @@ fn written(cluster: &Cluster) -> Result<(f64, f64)> {
     Ok((number("written_bytes")?, number("copied_bytes")?))
 }
 
-fn start(root: &Path, options: &[&str]) -> Result<Cluster> {
-    let cluster = Cluster::start(root, options)?;
+fn start(options: &[&str]) -> Result<Cluster> {
+    let cluster = Cluster::start(options);
     let mount = cluster.mount().display().to_string();
     cluster.qsfs(&["snapshot", "schedule", &mount, "--keep", "none"])?;
     Ok(cluster)
 }
 
 fn measure(name: &str, run: workloads::Run, bytes_per_s: f64) -> Result<()> {
-    let root = tempfile::Builder::new().prefix("qsfs-bench-").tempdir()?;
-    let cluster = start(
-        root.path(),
-        &["--datafile-size", "8MiB", "--push-interval", "5s"],
-    )?;
+    let cluster = start(&["--datafile-size", "8MiB", "--push-interval", "5s"])?;
     let mount = cluster.mount();
     let ended = AtomicBool::new(false);
     let begun = Instant::now();

@@ -47,11 +47,7 @@ fn print_row(cluster: &Cluster, size: usize, mut snapshot_ms: Vec<f64>) -> Resul
 }
 
 pub(crate) fn measure() -> Result<()> {
-    let root = tempfile::Builder::new().prefix("qsfs-bench-").tempdir()?;
-    let cluster = start(
-        root.path(),
-        &["--datafile-size", "64MiB", "--push-interval", "15m"],
-    )?;
+    let cluster = start(&["--datafile-size", "64MiB", "--push-interval", "15m"])?;
     let file = |dir: usize, file: usize| cluster.mount().join(format!("{dir}/{file}"));
     println!(
         "\n| files | snapshots | snapshot, ms (slowest) | memory, MiB | mount after `kill -9`, s | listing, \

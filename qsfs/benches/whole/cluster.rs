@@ -1,9 +1,11 @@
-//! A `qsfs dev` cluster for one measurement, stopped on drop.
+//! Measures the processes of a `qsfs dev` cluster.
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Result, ensure};
+use qsfs_jepsen_tests::binary::run_within;
+use qsfs_jepsen_tests::process::resident_bytes;
+use qsfs_jepsen_tests::{DevCluster, DevOptions};
 use std::fs;
-use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 /// Arguments for the intervals that a real cluster has. Those of `qsfs dev` are shorter, to show failures quickly.
@@ -15,7 +17,7 @@ pub(crate) const USUAL_INTERVALS: &[&str] = &[
     "--lost-after",
     "10m",
 ];
-const START_DEADLINE: Duration = Duration::from_secs(90);
+const COMMAND_DEADLINE: Duration = Duration::from_secs(3_600);
 
 /// The program under measurement: `$QSFS_BENCH_PROGRAM`, or else the one that was built with this benchmark.
 pub(crate) fn program() -> PathBuf {
@@ -23,74 +25,29 @@ pub(crate) fn program() -> PathBuf {
 }
 
 /// A running cluster.
-pub(crate) struct Cluster {
-    root: PathBuf,
-}
+pub(crate) struct Cluster(DevCluster);
 
 impl Cluster {
-    /// Starts a cluster below `root` with additional arguments for `qsfs dev up`, and waits until it is
-    /// mounted.
-    pub(crate) fn start(root: &Path, arguments: &[&str]) -> Result<Self> {
-        let cluster = Self {
-            root: root.to_owned(),
-        };
-        fs::create_dir_all(cluster.mount())?;
-        let log = fs::File::create(root.join("dev.log"))?;
-        let mut child = Command::new(program())
-            .args(["dev", "up"])
-            .arg(cluster.mount())
-            .arg("--data-dir")
-            .arg(cluster.data())
-            .args(arguments)
-            .stdin(Stdio::null())
-            .stdout(log.try_clone()?)
-            .stderr(log)
-            .spawn()?;
-        let began = Instant::now();
-        let parent = nix::sys::stat::stat(root)?.st_dev;
-        while nix::sys::stat::stat(&cluster.mount()).map_or(parent, |stat| stat.st_dev) == parent {
-            if let Some(status) = child.try_wait()? {
-                bail!(
-                    "qsfs dev ended with {status}: {}",
-                    fs::read_to_string(root.join("dev.log"))?
-                );
-            }
-            if began.elapsed() > START_DEADLINE {
-                bail!(
-                    "qsfs dev did not mount: {}",
-                    fs::read_to_string(root.join("dev.log"))?
-                );
-            }
-            std::thread::sleep(Duration::from_millis(50));
-        }
-        Ok(cluster)
+    /// Starts a cluster with additional arguments for `qsfs dev up`, and waits until it is mounted.
+    pub(crate) fn start(arguments: &[&str]) -> Self {
+        Self(DevCluster::start(&program(), DevOptions::with(arguments)))
     }
 
     /// Mount point.
     pub(crate) fn mount(&self) -> PathBuf {
-        self.root.join("mnt")
+        self.0.mount().to_owned()
     }
 
     /// Data directory.
     pub(crate) fn data(&self) -> PathBuf {
-        self.root.join("dev")
+        self.0.data().to_owned()
     }
 
     /// Runs `qsfs` with the cluster file of this cluster.
     pub(crate) fn qsfs(&self, arguments: &[&str]) -> Result<String> {
-        let output = Command::new(program())
-            .env("QSFS_CLUSTER", self.data().join("cluster.toml"))
-            .args(arguments)
-            .stdin(Stdio::null())
-            .output()?;
-        if !output.status.success() {
-            bail!(
-                "qsfs {}: {}",
-                arguments.join(" "),
-                String::from_utf8_lossy(&output.stderr)
-            );
-        }
-        Ok(String::from_utf8(output.stdout)?)
+        let output = run_within(self.0.binary().command().args(arguments), COMMAND_DEADLINE);
+        ensure!(output.code == 0, "{}: {}", output.command, output.stderr);
+        Ok(output.stdout)
     }
 
     /// Runs `qsfs dev kill` or `qsfs dev start` for a process.
@@ -137,17 +94,8 @@ impl Cluster {
     pub(crate) fn processes(&self) -> Result<Vec<(String, u32)>> {
         let mut found = Vec::new();
         for entry in fs::read_dir(self.data())? {
-            let entry = entry?;
-            let Ok(text) = fs::read_to_string(entry.path().join("pid")) else {
-                continue;
-            };
-            if let Some(pid) = text
-                .split_whitespace()
-                .next()
-                .and_then(|word| word.parse().ok())
-            {
-                found.push((entry.file_name().to_string_lossy().into_owned(), pid));
-            }
+            let name = entry?.file_name().to_string_lossy().into_owned();
+            found.extend(self.0.pid(&name).map(|pid| (name, pid.cast_unsigned())));
         }
         found.sort();
         Ok(found)
@@ -164,32 +112,13 @@ impl Cluster {
 
     /// Highest peak of resident memory, in MiB, among processes whose name starts with `name`.
     pub(crate) fn peak_mib(&self, name: &str) -> Result<f64> {
-        let peak = |pid: u32| -> Option<f64> {
-            let text = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
-            let line = text.lines().find(|line| line.starts_with("VmHWM:"))?;
-            line.split_whitespace()
-                .nth(1)?
-                .parse::<f64>()
-                .ok()
-                .map(|kib| kib / 1024.0)
-        };
+        let peak =
+            |pid: u32| Some(resident_bytes(pid.cast_signed())?.1 as f64 / f64::from(1 << 20));
         let peaks = self
             .processes()?
             .into_iter()
             .filter(|(process, _)| process.starts_with(name));
         Ok(peaks.filter_map(|(_, pid)| peak(pid)).fold(0.0, f64::max))
-    }
-}
-
-impl Drop for Cluster {
-    fn drop(&mut self) {
-        let down = Command::new(program())
-            .args(["dev", "down", "--data-dir"])
-            .arg(self.data())
-            .output();
-        if let Err(error) = down.context("qsfs dev down") {
-            eprintln!("{error:#}");
-        }
     }
 }
 

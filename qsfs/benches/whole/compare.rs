@@ -40,10 +40,7 @@ const IDLE_TIME: Duration = Duration::from_secs(5);
 /// Runs the comparison, and returns its table.
 pub(crate) fn run(root: &Path, wanted: &Wanted) -> Result<String> {
     let began = Instant::now();
-    let cluster = Cluster::start(
-        &root.join("qsfs"),
-        &[USUAL_INTERVALS, CLUSTER_OPTIONS].concat(),
-    )?;
+    let cluster = Cluster::start(&[USUAL_INTERVALS, CLUSTER_OPTIONS].concat());
     let moose = if wanted.moosefs.join("usr/sbin/mfsmaster").exists()
         && nix::unistd::geteuid().is_root()
     {

@@ -77,22 +77,22 @@ fn main() -> Result<()> {
     let _interrupts = runtime.block_on(async { signal(SignalKind::interrupt()) })?;
     let bytes = wanted.mib << 20;
     for part in &wanted.parts {
-        let root = tempfile::Builder::new().prefix("qsfs-bench-").tempdir()?;
         let mut report = Report::default();
         match part {
             BenchPart::Mount => {
+                let root = tempfile::Builder::new().prefix("qsfs-bench-").tempdir()?;
                 publish(&compare::run(root.path(), &wanted)?, &wanted)?;
                 continue;
             }
-            BenchPart::Tail => tail::run(root.path(), bytes, &mut report)?,
+            BenchPart::Tail => tail::run(bytes, &mut report)?,
             BenchPart::Shards => {
                 let mut rounds: Vec<_> = (0..wanted.rounds).map(|_| Report::default()).collect();
                 for round in &mut rounds {
-                    shards::run(tempfile::tempdir_in(&root)?.path(), bytes, round)?;
+                    shards::run(bytes, round)?;
                 }
                 report.add_medians(&rounds);
             }
-            BenchPart::Memory => memory::run(root.path(), 8 * bytes, &mut report)?,
+            BenchPart::Memory => memory::run(8 * bytes, &mut report)?,
         }
         println!("{}", report.markdown());
     }

@@ -4,10 +4,9 @@ use crate::cluster::Cluster;
 use crate::files;
 use crate::report::{Report, Row};
 use anyhow::Result;
-use std::path::Path;
 
-pub(crate) fn run(root: &Path, bytes: u64, report: &mut Report) -> Result<()> {
-    let cluster = Cluster::start(root, &[])?;
+pub(crate) fn run(bytes: u64, report: &mut Report) -> Result<()> {
+    let cluster = Cluster::start(&[]);
     let file = cluster.mount().join("large");
     files::write_sequential(&file, bytes)?;
     cluster.sync()?;

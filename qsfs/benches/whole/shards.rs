@@ -5,7 +5,7 @@ use crate::files;
 use crate::report::{Report, Row};
 use anyhow::{Context, Result, bail};
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 const REBUILD_DEADLINE: Duration = Duration::from_secs(300);
@@ -14,29 +14,15 @@ const GEOMETRIES: [(&str, &str, f64); 3] =
     [("4+2", "4", 4.0), ("4+4", "4", 4.0), ("10+5", "8", 10.0)];
 
 /// Runs all geometries with a file of `bytes`.
-pub(crate) fn run(root: &Path, bytes: u64, report: &mut Report) -> Result<()> {
+pub(crate) fn run(bytes: u64, report: &mut Report) -> Result<()> {
     for (geometry, backends, data) in GEOMETRIES {
-        one(
-            &root.join(geometry),
-            geometry,
-            backends,
-            data,
-            bytes,
-            report,
-        )
-        .with_context(|| format!("measure {geometry}"))?;
+        one(geometry, backends, data, bytes, report)
+            .with_context(|| format!("measure {geometry}"))?;
     }
     Ok(())
 }
 
-fn one(
-    root: &Path,
-    geometry: &str,
-    backends: &str,
-    data: f64,
-    bytes: u64,
-    report: &mut Report,
-) -> Result<()> {
+fn one(geometry: &str, backends: &str, data: f64, bytes: u64, report: &mut Report) -> Result<()> {
     let arguments = [
         "--policy",
         geometry,
@@ -49,7 +35,7 @@ fn one(
         "--push-interval",
         "1h",
     ];
-    let cluster = Cluster::start(root, &arguments)?;
+    let cluster = Cluster::start(&arguments);
     let file = cluster.mount().join("pushed");
     let all = || Ok::<f64, anyhow::Error>(cluster.cpu_seconds()? + cluster::cpu_seconds("self"));
     let megabytes = bytes as f64 / 1e6;

@@ -19,17 +19,14 @@ const TURNS: usize = 15;
 const APPENDS: usize = 500;
 const SMALL_FILES: usize = 10_000;
 
-pub(crate) fn run(root: &Path, bytes: u64, report: &mut Report) -> Result<()> {
+pub(crate) fn run(bytes: u64, report: &mut Report) -> Result<()> {
     let mut results = OPTIONS.map(|_| Vec::new());
     for turn in 0..TURNS {
-        let dir = root.join("tail");
-        let cluster = Cluster::start(&dir, USUAL_INTERVALS)?;
+        let cluster = Cluster::start(USUAL_INTERVALS);
         cluster.qsfs(&["umount", &cluster.mount().display().to_string()])?;
         for index in (turn..turn + OPTIONS.len()).map(|index| index % OPTIONS.len()) {
             results[index].push(measure(&cluster, OPTIONS[index], bytes)?);
         }
-        drop(cluster);
-        fs::remove_dir_all(dir)?;
     }
     for (index, (work, unit)) in WORK.into_iter().enumerate() {
         for (option, turns) in OPTIONS.iter().zip(&mut results) {

@@ -1,74 +1,46 @@
 //! Agents whose disks are unmounted, whose address is wrong, or whose attached 0-db may lose data. Real
 //! processes without a mount.
 
-use crate::harness::daemons;
-use qsfs_jepsen_tests::binary::Binary;
+use crate::manual_cluster::ManualCluster;
 use qsfs_jepsen_tests::wait::holds;
-use qsfs_jepsen_tests::{Daemons, free_address, wait_for};
+use qsfs_jepsen_tests::{free_address, wait_for};
 use std::fs;
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
-use std::path::PathBuf;
 
-struct Cluster {
-    daemons: Daemons,
-    qsfs: Binary,
+/// A silent backend is down after two seconds, and lost after `lost_after`.
+fn start(lost_after: &str) -> ManualCluster {
+    ManualCluster::bootstrap(&format!(
+        "--heartbeat 200ms --suspect-after 1s --down-after 2s --lost-after {lost_after}"
+    ))
 }
 
-impl Cluster {
-    /// A silent backend is down after two seconds, and lost after `lost_after`.
-    fn start(lost_after: &str) -> Self {
-        let mut daemons = daemons();
-        let short = [
-            "--heartbeat",
-            "200ms",
-            "--suspect-after",
-            "1s",
-            "--down-after",
-            "2s",
-            "--lost-after",
-            lost_after,
-        ];
-        let (_, _, qsfs) = daemons.bootstrap("m1", &short);
-        Self { daemons, qsfs }
-    }
-
-    fn disk(&self, name: &str) -> PathBuf {
-        self.daemons.disk(name, 1)
-    }
-
-    /// Joins an agent with one backend, and returns its address.
-    fn join(&mut self, name: &str, location: &str, more: &[&str]) -> String {
-        let token = self.qsfs.create_token("agent");
-        self.daemons.join_agent(name, location, &token, 1, more)
-    }
-
-    fn wait_state(&self, node: &str, state: &str) {
-        self.qsfs
-            .wait_status(&format!("{node} to be {state}"), |status| {
-                status
-                    .backends
-                    .iter()
-                    .any(|b| b.node == node && b.state == state)
-            });
-    }
+fn wait_state(cluster: &ManualCluster, node: &str, state: &str) {
+    cluster
+        .qsfs
+        .wait_status(&format!("{node} to be {state}"), |status| {
+            status
+                .backends
+                .iter()
+                .any(|b| b.node == node && b.state == state)
+        });
 }
 
 /// A backend that could not be opened at the start of its agent stayed closed until the agent was restarted,
 /// even if it had become lost by then.
 #[test]
 fn a_backend_is_used_again_when_its_disk_is_mounted() {
-    let mut cluster = Cluster::start("4s");
-    cluster.join("n1", "ams", &[]);
-    cluster.join("n2", "par", &[]);
+    let mut cluster = start("4s");
+    cluster.join_agent("n1", "ams", 1, &[]);
+    cluster.join_agent("n2", "par", 1, &[]);
     // A backend is up as soon as it is registered. Its agent saves its configuration and handles SIGTERM only later.
     wait_for("n1 to serve", || {
         let log = cluster.daemons.log("n1");
         holds(log.contains("serving backends"), log)
     });
-    cluster.wait_state("n1", "up");
-    let disk = cluster.disk("n1");
-    let away = cluster.disk("away");
+    wait_state(&cluster, "n1", "up");
+    let disk = cluster.daemons.disk("n1", 1);
+    let away = cluster.daemons.disk("away", 1);
     // Like an unmounted disk: its mount point is an empty directory.
     let unmount = || {
         fs::rename(&disk, &away).unwrap();
@@ -90,13 +62,13 @@ fn a_backend_is_used_again_when_its_disk_is_mounted() {
                 .clone()
                 .any(|text| text.contains("location ams is down"))
     });
-    cluster.wait_state("n1", "lost");
+    wait_state(&cluster, "n1", "lost");
     mount();
-    cluster.wait_state("n1", "up");
+    wait_state(&cluster, "n1", "up");
     // The disk disappears while the agent is running.
     unmount();
     // The backend is "down" for two seconds only, which a busy machine can miss.
-    cluster.wait_state("n1", "lost");
+    wait_state(&cluster, "n1", "lost");
     mount();
     cluster.qsfs.wait_status("all backends to be up", |status| {
         status
@@ -111,11 +83,11 @@ fn a_backend_is_used_again_when_its_disk_is_mounted() {
 /// read, and the loss budget was wrong.
 #[test]
 fn an_unreachable_agent_is_down_until_its_address_is_corrected() {
-    let mut cluster = Cluster::start("1h");
-    let first = cluster.join("n1", "ams", &[]);
+    let mut cluster = start("1h");
+    let first = cluster.join_agent("n1", "ams", 1, &[]);
     let nowhere = free_address();
-    let second = cluster.join("n2", "par", &["--advertise", &nowhere]);
-    let unreachable = |cluster: &Cluster, words: [&str; 2]| {
+    let second = cluster.join_agent("n2", "par", 1, &["--advertise", &nowhere]);
+    let unreachable = |cluster: &ManualCluster, words: [&str; 2]| {
         let what = format!("n2 to be unreachable: {words:?}");
         cluster.qsfs.wait_status(&what, |status| {
             let named = status.findings.iter().any(|finding| {
@@ -152,9 +124,9 @@ fn an_unreachable_agent_is_down_until_its_address_is_corrected() {
     });
     // The address is saved.
     assert_eq!(cluster.daemons.stop("n2"), Some(0));
-    cluster.wait_state("n2", "down");
+    wait_state(&cluster, "n2", "down");
     cluster.daemons.serve("agent", "n2", &[]);
-    cluster.wait_state("n2", "up");
+    wait_state(&cluster, "n2", "up");
 }
 
 /// Starts a proxy that hides the revision of a 0-db, and returns its address. Like the original 0-db, the
@@ -191,14 +163,14 @@ fn start_proxy_without_revision(server: String) -> String {
 /// that.
 #[test]
 fn an_attached_0_db_that_may_not_sync_is_a_finding() {
-    let mut cluster = Cluster::start("1h");
+    let mut cluster = start("1h");
     let ours = cluster.daemons.serve_zdb("ours", "ours", &[]);
     let [silent, told] = ["silent", "told"]
         .map(|name| start_proxy_without_revision(cluster.daemons.serve_zdb(name, name, &[])));
     let attach = |address: &str, more: &str| format!("zdb://{address}/default?capacity=1GiB{more}");
-    cluster.join("n1", "ams", &["--attach", &attach(&silent, "")]);
-    cluster.join("n2", "par", &["--attach", &attach(&ours, "")]);
-    cluster.join("n3", "fra", &["--attach", &attach(&told, "&sync=yes")]);
+    cluster.join_agent("n1", "ams", 1, &["--attach", &attach(&silent, "")]);
+    cluster.join_agent("n2", "par", 1, &["--attach", &attach(&ours, "")]);
+    cluster.join_agent("n3", "fra", 1, &["--attach", &attach(&told, "&sync=yes")]);
     let status = cluster
         .qsfs
         .wait_status("six backends, and a finding about one", |status| {
@@ -213,7 +185,7 @@ fn an_attached_0_db_that_may_not_sync_is_a_finding() {
     let texts: Vec<_> = unsynced.map(|finding| &finding.text).collect();
     assert!(texts.len() == 1 && texts[0].contains(&silent), "{texts:?}");
     let warned =
-        |cluster: &Cluster, name| cluster.daemons.log(name).contains("Start it with --sync");
+        |cluster: &ManualCluster, name| cluster.daemons.log(name).contains("Start it with --sync");
     assert_eq!(
         ["n1", "n2", "n3"].map(|name| warned(&cluster, name)),
         [true, false, false]

@@ -2,11 +2,11 @@
 //! documented command, and expired certificates are refused.
 
 use crate::harness::daemons;
-use qsfs_jepsen_tests::binary::{Binary, CommandOutput};
-use qsfs_jepsen_tests::daemons::printed_tokens;
+use crate::manual_cluster::ManualCluster;
+use qsfs_jepsen_tests::binary::CommandOutput;
 use qsfs_jepsen_tests::dev_cluster::skip_reason;
 use qsfs_jepsen_tests::wait::holds;
-use qsfs_jepsen_tests::{Daemons, wait_for, wait_for_success};
+use qsfs_jepsen_tests::{wait_for, wait_for_success};
 use qsfs_proto::clock::now_ms;
 use serde_json::Value;
 use std::fs;
@@ -17,43 +17,24 @@ const LIFETIME: &str = "24s";
 const LIFETIMES: u64 = 3;
 const DAEMONS: [&str; 4] = ["m1", "m2", "m3", "a1"];
 
-struct Cluster {
-    daemons: Daemons,
-    admin: Binary,
-}
-
-impl Cluster {
-    fn path(&self, name: &str) -> String {
-        self.daemons.path(name)
-    }
-
+impl ManualCluster {
     /// Expiry and lifetime of the certificate of a daemon, both in milliseconds.
     fn certificate(&self, of: &str) -> (u64, u64) {
         let data = self.path(of);
         certificate(
             &self
-                .admin
+                .qsfs
                 .run(["certificate", "show", "--json", "--data", &data]),
         )
     }
 
     fn status(&self) -> Result<Value, String> {
-        let output = self.admin.run(["status", "--json"]);
+        let output = self.qsfs.run(["status", "--json"]);
         serde_json::from_str(&output.stdout).map_err(|_| output.stderr)
     }
 
-    fn wait_healthy(&self, what: &str) {
-        self.admin.wait_status(what, |status| {
-            let up = status
-                .backends
-                .iter()
-                .filter(|backend| backend.state == "up");
-            status.quorum.healthy == 3 && up.count() == 2
-        });
-    }
-
     fn token(&self, role: &str) -> String {
-        let output = self.admin.run(["token", "create", "--role", role]).ok();
+        let output = self.qsfs.run(["token", "create", "--role", role]).ok();
         let file = self.path(&format!("{role}.token"));
         fs::write(&file, output.stdout).unwrap();
         file
@@ -70,28 +51,17 @@ fn certificate(output: &CommandOutput) -> (u64, u64) {
     )
 }
 
-fn start() -> Cluster {
-    let mut daemons = daemons();
-    let settings = [
-        "--heartbeat",
-        "300ms",
-        "--down-after",
-        "10s",
-        "--certificate-life",
-        LIFETIME,
-    ];
-    let (_, output, admin) = daemons.bootstrap("m1", &settings);
-    let tokens = printed_tokens(&output, "metad");
-    daemons.join_metad("m2", "par", &tokens[0]);
-    daemons.join_metad("m3", "fra", &tokens[1]);
-    daemons.join_agent("a1", "ams", &printed_tokens(&output, "agent")[0], 2, &[]);
-    let cluster = Cluster { daemons, admin };
-    cluster.wait_healthy("three voters and two backends");
+fn start() -> ManualCluster {
+    let mut cluster = ManualCluster::with_three_nodes(&format!(
+        "--heartbeat 300ms --down-after 10s --certificate-life {LIFETIME}"
+    ));
+    cluster.join_agent("a1", "ams", 2, &[]);
+    cluster.wait_for(3, 2);
     cluster
 }
 
 /// Mounts a volume, if FUSE is available.
-fn mount(cluster: &Cluster) -> Option<String> {
+fn mount(cluster: &ManualCluster) -> Option<String> {
     if skip_reason().is_some() {
         return None;
     }
@@ -99,7 +69,7 @@ fn mount(cluster: &Cluster) -> Option<String> {
     let dir = cluster.path("mnt");
     let state = cluster.path("state");
     let create = ["volume", "create", "v", "--policy", "1+1", "--kit", &kit];
-    cluster.admin.run(create).ok();
+    cluster.qsfs.run(create).ok();
     fs::create_dir(&dir).unwrap();
     // The mount only has the kit; it saves renewed certificates in its state directory.
     let nobody = cluster.daemons.binary();
@@ -151,7 +121,7 @@ fn certificates_are_renewed_under_load_and_expired_ones_refused() {
         // No command may fail while certificates are renewed.
         client.run(["backend", "list"]).ok();
         let prefix = cluster
-            .admin
+            .qsfs
             .run(["token", "create", "--role", "agent"])
             .ok();
         assert!(prefix.stdout.starts_with("qsfs1-"));
@@ -186,16 +156,16 @@ fn certificates_are_renewed_under_load_and_expired_ones_refused() {
     expired_cluster_files_are_refused(&cluster, &client_file);
     // Renew it, because no command uses it for a while.
     let fresh = ["certificate", "renew"];
-    cluster.admin.run(fresh).ok();
+    cluster.qsfs.run(fresh).ok();
     if let Some(dir) = &mounted {
         remount(&cluster, dir, rounds);
     }
-    cluster.admin.run(fresh).ok();
+    cluster.qsfs.run(fresh).ok();
     daemons_return_after_expiry(&mut cluster);
 }
 
 /// Checks the files of all rounds, and mounts again with the renewed certificate.
-fn remount(cluster: &Cluster, dir: &str, rounds: u32) {
+fn remount(cluster: &ManualCluster, dir: &str, rounds: u32) {
     for round in 0..rounds {
         let held = fs::read_to_string(format!("{dir}/f{round}")).unwrap();
         assert_eq!(held, format!("round {round}"));
@@ -211,7 +181,7 @@ fn remount(cluster: &Cluster, dir: &str, rounds: u32) {
 }
 
 /// A cluster file with an expired certificate is refused with advice, and the advice works.
-fn expired_cluster_files_are_refused(cluster: &Cluster, client_file: &str) {
+fn expired_cluster_files_are_refused(cluster: &ManualCluster, client_file: &str) {
     // Renew a valid certificate by hand.
     let by_hand = cluster.daemons.binary().with_cluster(client_file);
     let before = fs::read_to_string(client_file).unwrap();
@@ -254,7 +224,7 @@ fn expired_cluster_files_are_refused(cluster: &Cluster, client_file: &str) {
 
 /// After its certificate has expired, a metad starts again without help and an agent with a token. Both keep
 /// their identity.
-fn daemons_return_after_expiry(cluster: &mut Cluster) {
+fn daemons_return_after_expiry(cluster: &mut ManualCluster) {
     for name in ["m2", "a1"] {
         assert_eq!(cluster.daemons.stop(name), Some(0));
     }
@@ -275,17 +245,17 @@ fn daemons_return_after_expiry(cluster: &mut Cluster) {
     );
     let renew = ["certificate", "renew", "--data", &agent];
     cluster
-        .admin
+        .qsfs
         .run(renew)
         .code_is(1)
         .fails_naming(&["ended", "--token-file"]);
     let token = cluster.token("agent");
     cluster
-        .admin
+        .qsfs
         .run([&renew[..], &["--token-file", &token]].concat())
         .ok();
     cluster.daemons.serve("agent", "a1", &[]);
-    cluster.wait_healthy("the metad and the agent are back");
+    cluster.wait_for(3, 2);
     let status = cluster.status().unwrap();
     assert_eq!(
         status["backends"].as_array().unwrap().len(),

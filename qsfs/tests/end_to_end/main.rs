@@ -37,6 +37,7 @@ mod link_limits;
 mod linux_mount;
 mod location_failure;
 mod losses;
+mod manual_cluster;
 mod manual_setup;
 mod metad_backup;
 mod metad_faults;

@@ -1,46 +1,16 @@
 //! A cluster that is set up by hand, one process at a time, and what happens after mistakes.
 
-use crate::harness::daemons;
-use qsfs_jepsen_tests::binary::{Binary, CommandOutput};
+use crate::manual_cluster::ManualCluster;
 use qsfs_jepsen_tests::daemons::{place, printed_tokens};
 use qsfs_jepsen_tests::dev_cluster::skip_reason;
 use qsfs_jepsen_tests::wait::holds;
-use qsfs_jepsen_tests::{Daemons, free_address, process, wait_for, wait_for_success};
+use qsfs_jepsen_tests::{free_address, process, wait_for, wait_for_success};
 use std::fs;
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::time::Duration;
-
-struct Cluster {
-    daemons: Daemons,
-    qsfs: Binary,
-    metads: Vec<String>,
-    agents: Vec<String>,
-    metad_tokens: Vec<String>,
-    agent_tokens: Vec<String>,
-}
-
-impl Cluster {
-    fn run(&self, arguments: &[&str]) -> CommandOutput {
-        self.qsfs.run(arguments)
-    }
-
-    fn path(&self, name: &str) -> String {
-        self.daemons.path(name)
-    }
-}
-
-/// Runs `qsfs metad bootstrap`, and returns the address and the output.
-fn bootstrap(daemons: &mut Daemons, name: &str) -> (String, Vec<String>) {
-    // The writer must keep its lease through a stall, because a second mount is expected to be refused.
-    let more = ["--heartbeat", "300ms", "--lease-ttl", "30s"];
-    let (address, output, _) = daemons.bootstrap(name, &more);
-    let file = daemons.path(&format!("{name}.toml"));
-    assert!(output.last().unwrap().ends_with(&file), "{output:?}");
-    (address, output)
-}
 
 #[test]
 fn a_cluster_is_set_up_by_hand() {
@@ -64,33 +34,21 @@ fn a_cluster_is_set_up_by_hand() {
     no_quorum(&mut cluster);
 }
 
-fn start() -> Cluster {
-    let mut daemons = daemons();
-    let (first, output) = bootstrap(&mut daemons, "m1");
-    let file = daemons.base().join("m1.toml");
+fn start() -> ManualCluster {
+    // The writer must keep its lease through a stall, because a second mount is expected to be refused.
+    let mut cluster = ManualCluster::with_three_nodes("--heartbeat 300ms --lease-ttl 30s");
+    let file = cluster.path("m1.toml");
+    assert!(
+        cluster.printed.last().unwrap().ends_with(&file),
+        "{:?}",
+        cluster.printed
+    );
     assert_eq!(
         fs::metadata(&file).unwrap().permissions().mode() & 0o777,
         0o600
     );
-    let mut cluster = Cluster {
-        qsfs: daemons.binary().with_cluster(file),
-        metads: vec![first],
-        agents: Vec::new(),
-        metad_tokens: printed_tokens(&output, "metad"),
-        agent_tokens: printed_tokens(&output, "agent"),
-        daemons,
-    };
-    assert!(
-        cluster.metad_tokens.len() >= 2 && cluster.agent_tokens.len() >= 2,
-        "{output:?}"
-    );
-    for (name, location) in [("m2", "par"), ("m3", "fra")] {
-        let token = cluster.metad_tokens.remove(0);
-        let address = cluster.daemons.join_metad(name, location, &token);
-        cluster.metads.push(address);
-    }
-    for (name, location) in [("a1", "ams"), ("a2", "par")] {
-        let token = cluster.agent_tokens.remove(0);
+    let tokens = printed_tokens(&cluster.printed, "agent");
+    for (name, location, token) in [("a1", "ams", &tokens[0]), ("a2", "par", &tokens[1])] {
         let token_file = cluster.path(&format!("{name}.token"));
         fs::write(&token_file, token).unwrap();
         let from_file = format!("--token-file={token_file}");
@@ -99,19 +57,11 @@ fn start() -> Cluster {
             .join_agent(name, location, &from_file, 2, &[]);
         cluster.agents.push(address);
     }
-    cluster
-        .qsfs
-        .wait_status("three voters and four backends", |status| {
-            let up = status
-                .backends
-                .iter()
-                .filter(|backend| backend.state == "up");
-            status.quorum.healthy == 3 && up.count() == 4
-        });
+    cluster.wait_for(3, 4);
     cluster
 }
 
-fn volumes(cluster: &Cluster) {
+fn volumes(cluster: &ManualCluster) {
     let kit = cluster.path("big.kit");
     let unmet = cluster.run(&["volume", "create", "big", "--policy", "4+4", "--kit", &kit]);
     unmet
@@ -196,18 +146,18 @@ fn volumes(cluster: &Cluster) {
     cluster.run(&["key", "verify-kit", "--kit", &kit]).ok();
 }
 
-fn bad_tokens(cluster: &mut Cluster) {
+fn bad_tokens(cluster: &mut ManualCluster) {
     let address = free_address();
     let data = cluster.path("nobody");
     let backend = format!("{}=1GiB", cluster.path("nobody-disk"));
-    let join = |cluster: &Cluster, token: &str| {
+    let join = |cluster: &ManualCluster, token: &str| {
         let place = place("nobody", "ams", &address, &data);
         cluster.run(&[&["agent", "join", token, "--backend", &backend][..], &place].concat())
     };
     let used = fs::read_to_string(cluster.path("a1.token")).unwrap();
     join(cluster, &used).fails_naming(&["token"]);
     join(cluster, "nonsense").fails_naming(&["not a join token"]);
-    let good = cluster.agent_tokens.remove(0);
+    let good = printed_tokens(&cluster.printed, "agent").remove(2);
     join(cluster, &good[..good.len() - 3]).fails_naming(&["token"]);
     let client = cluster
         .run(&["token", "create", "--role", "client"])
@@ -262,8 +212,8 @@ fn bad_tokens(cluster: &mut Cluster) {
         .fails_naming(&["denied"]);
 }
 
-fn another_cluster(cluster: &mut Cluster) {
-    let (address, output) = bootstrap(&mut cluster.daemons, "stranger");
+fn another_cluster(cluster: &mut ManualCluster) {
+    let (address, output, _) = cluster.daemons.bootstrap("stranger", &[]);
     let token = printed_tokens(&output, "agent").remove(0);
     let data = cluster.path("a1");
     let backend = format!("{}=1GiB", cluster.path("stranger-disk"));
@@ -293,7 +243,7 @@ fn another_cluster(cluster: &mut Cluster) {
     assert_eq!(cluster.daemons.stop("stranger"), Some(0));
 }
 
-fn mounts(cluster: &mut Cluster) {
+fn mounts(cluster: &mut ManualCluster) {
     let mount = cluster.path("mnt");
     let state = cluster.path("state");
     fs::create_dir(&mount).unwrap();
@@ -384,7 +334,7 @@ fn mounts(cluster: &mut Cluster) {
 }
 
 /// Sends garbage instead of TLS to every port. That must not affect the cluster.
-fn garbage(cluster: &Cluster) {
+fn garbage(cluster: &ManualCluster) {
     for address in cluster.metads.iter().chain(&cluster.agents) {
         let mut stream = TcpStream::connect(address).unwrap();
         stream
@@ -407,7 +357,7 @@ fn garbage(cluster: &Cluster) {
 }
 
 /// Agents that joined while there was one metad only knew that one, and counted as dead when it died.
-fn first_metad_dies(cluster: &mut Cluster) {
+fn first_metad_dies(cluster: &mut ManualCluster) {
     cluster.run(&["metad", "members"]).ok();
     wait_for("the agents to know all metads", || {
         let known = ["a1", "a2"].map(|name| {
@@ -417,7 +367,7 @@ fn first_metad_dies(cluster: &mut Cluster) {
         let all = |text: &String| cluster.metads.iter().all(|metad| text.contains(metad));
         holds(known.iter().all(all), "one is not known")
     });
-    let sessions = |cluster: &Cluster, name: &str| {
+    let sessions = |cluster: &ManualCluster, name: &str| {
         let log = cluster.daemons.log(name);
         log.matches("session with metad begins").count()
     };
@@ -437,7 +387,7 @@ fn first_metad_dies(cluster: &mut Cluster) {
     wait_for_success("three metads again", || cluster.run(&["health"]));
 }
 
-fn no_quorum(cluster: &mut Cluster) {
+fn no_quorum(cluster: &mut ManualCluster) {
     for name in ["m2", "m3"] {
         assert_eq!(
             cluster.daemons.stop(name),

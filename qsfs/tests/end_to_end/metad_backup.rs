@@ -2,12 +2,12 @@
 
 mod forks;
 
-use crate::harness::daemons;
+use crate::manual_cluster::ManualCluster;
 use qsfs_jepsen_tests::binary::Binary;
 use qsfs_jepsen_tests::daemons::{place, printed_tokens};
 use qsfs_jepsen_tests::dev_cluster::skip_reason;
 use qsfs_jepsen_tests::wait::holds;
-use qsfs_jepsen_tests::{Daemons, free_address, wait_for, wait_for_success};
+use qsfs_jepsen_tests::{free_address, wait_for, wait_for_success};
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
@@ -33,20 +33,10 @@ fn count_tokens(qsfs: &Binary) -> usize {
         .count()
 }
 
-struct Cluster {
-    daemons: Daemons,
-    qsfs: Binary,
-}
-
-/// Starts the nodes m1, m2 and m3.
-fn start() -> Cluster {
-    let mut daemons = daemons();
-    let (_, output, qsfs) = daemons.bootstrap("m1", &[]);
-    let tokens = printed_tokens(&output, "metad");
-    daemons.join_metad("m2", "par", &tokens[0]);
-    daemons.join_metad("m3", "fra", &tokens[1]);
-    wait_for_voters(&qsfs, 3);
-    Cluster { daemons, qsfs }
+fn start() -> ManualCluster {
+    let cluster = ManualCluster::with_three_nodes("");
+    wait_for_voters(&cluster.qsfs, 3);
+    cluster
 }
 
 #[test]
@@ -63,7 +53,7 @@ fn a_cluster_is_restored_from_a_backup_and_from_its_last_survivor() {
     recover_survivor(&mut cluster);
 }
 
-fn back_up(cluster: &Cluster) -> String {
+fn back_up(cluster: &ManualCluster) -> String {
     let data = cluster.daemons.path("m1");
     let file = cluster.daemons.path("meta.backup");
     let backup = ["metad", "backup", "--data", &data, "--to", &file];
@@ -87,7 +77,7 @@ fn back_up(cluster: &Cluster) -> String {
     file
 }
 
-fn inspect_node(cluster: &Cluster) {
+fn inspect_node(cluster: &ManualCluster) {
     let data = cluster.daemons.path("m2");
     let output = cluster
         .qsfs
@@ -100,7 +90,7 @@ fn inspect_node(cluster: &Cluster) {
     assert!(!output.contains("DAMAGED"), "{output}");
 }
 
-fn restore_backup(cluster: &mut Cluster, backup: &str) {
+fn restore_backup(cluster: &mut ManualCluster, backup: &str) {
     let address = free_address();
     let data = cluster.daemons.path("n1");
     let file = format!("{data}/cluster.toml");
@@ -138,7 +128,7 @@ fn restore_backup(cluster: &mut Cluster, backup: &str) {
     cluster.qsfs = qsfs;
 }
 
-fn recover_survivor(cluster: &mut Cluster) {
+fn recover_survivor(cluster: &mut ManualCluster) {
     for name in ["n2", "n3"] {
         cluster.daemons.stop(name);
     }
@@ -250,37 +240,19 @@ fn changes_are_watched_and_status_without_a_quorum_shows_its_age() {
     assert_eq!(nothing["findings"][0]["name"], "NO_QUORUM");
 }
 
-/// One metad, one agent with three backends, and a volume `v` on them.
-struct SmallCluster {
-    daemons: Daemons,
-    qsfs: Binary,
-    address: String,
+/// Starts one metad, one agent with three backends, and a volume `v` on them.
+fn small_cluster() -> ManualCluster {
+    let mut cluster = ManualCluster::bootstrap("--heartbeat 300ms --lease-ttl 3s");
+    cluster.join_agent("a1", "ams", 3, &[]);
+    cluster.wait_for_backends("a1");
+    let kit = cluster.path("v.kit");
+    cluster
+        .run(&["volume", "create", "v", "--policy", "2+1", "--kit", &kit])
+        .ok();
+    cluster
 }
 
-impl SmallCluster {
-    fn start() -> Self {
-        let mut daemons = daemons();
-        let quick = ["--heartbeat", "300ms", "--lease-ttl", "3s"];
-        let (address, output, qsfs) = daemons.bootstrap("m1", &quick);
-
-        let mut cluster = Self {
-            daemons,
-            qsfs,
-            address,
-        };
-        cluster.join_agent("a1", &printed_tokens(&output, "agent")[0]);
-        let kit = cluster.daemons.path("v.kit");
-        let create = ["volume", "create", "v", "--policy", "2+1", "--kit", &kit];
-        cluster.qsfs.run(create).ok();
-        cluster
-    }
-
-    /// Joins an agent with three backends.
-    fn join_agent(&mut self, name: &str, token: &str) {
-        self.daemons.join_agent(name, "ams", token, 3, &[]);
-        self.wait_for_backends(name);
-    }
-
+impl ManualCluster {
     fn wait_for_backends(&self, agent: &str) {
         self.qsfs.wait_status("three backends", |status| {
             let up = status
@@ -321,7 +293,7 @@ impl SmallCluster {
         self.daemons.stop("m1");
         let data = self.daemons.path("n1");
         let mut restore = vec!["metad", "restore", backup, "--apply"];
-        restore.extend(place("n1", "ams", &self.address, &data));
+        restore.extend(place("n1", "ams", &self.metads[0], &data));
         self.qsfs.run(&restore).ok();
         self.daemons.serve("metad", "n1", &[]);
     }
@@ -346,7 +318,7 @@ fn files_newer_than_the_restored_backup_are_kept() {
     if skip_reason().is_some() {
         return;
     }
-    let mut cluster = SmallCluster::start();
+    let mut cluster = small_cluster();
     let mount = cluster.mount("mnt", &[]);
     write(&mount, &["old"]);
     cluster.on(&["sync"], &mount, &[]);
@@ -390,7 +362,7 @@ fn unreadable_unpushed_data_is_a_finding() {
     if skip_reason().is_some() {
         return;
     }
-    let cluster = SmallCluster::start();
+    let cluster = small_cluster();
     let mount = cluster.mount("mnt", &[]);
     write(&mount, &["at risk"]);
     fs::File::open(mount.join("at risk"))
@@ -436,11 +408,10 @@ fn an_agent_that_joined_after_the_restored_backup_is_known_again() {
     if skip_reason().is_some() {
         return;
     }
-    let mut cluster = SmallCluster::start();
+    let mut cluster = small_cluster();
     let backup = cluster.back_up();
-    let token = ["token", "create", "--role", "agent"];
-    let token = cluster.qsfs.run(token).ok().stdout;
-    cluster.join_agent("a2", token.trim());
+    cluster.join_agent("a2", "ams", 3, &[]);
+    cluster.wait_for_backends("a2");
     let mount = cluster.mount("mnt", &[]);
     let all = ["one", "two", "three", "four"];
     for name in all {

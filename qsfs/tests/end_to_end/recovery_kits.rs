@@ -1,34 +1,21 @@
 //! Recovery kits work after their metadata nodes were replaced; unpushed data of a fenced writer is listed and
 //! exported; data of a deleted volume does not prevent a new one.
 
-use crate::harness::{PROGRAM, daemons, dev_cluster};
+use crate::harness::{PROGRAM, dev_cluster};
+use crate::manual_cluster::ManualCluster;
 use nix::sys::signal::Signal;
 use qsfs_jepsen_tests::binary::{Binary, CommandOutput};
 use qsfs_jepsen_tests::dev_cluster::{shell, skip_reason};
 use qsfs_jepsen_tests::requirements::is_root_to;
 use qsfs_jepsen_tests::wait::holds;
-use qsfs_jepsen_tests::{Daemons, process, wait_for, wait_for_success};
+use qsfs_jepsen_tests::{process, wait_for, wait_for_success};
 use std::fs::{self, File};
 use std::path::Path;
 
-/// A cluster with one metad, one agent with two backends, and the volume `early`, whose kit is `early.kit`.
-struct Cluster {
-    daemons: Daemons,
-    qsfs: Binary,
-    metads: Vec<String>,
-}
-
-fn start() -> Cluster {
-    let mut daemons = daemons();
-    let more = ["--heartbeat", "300ms", "--lease-ttl", "5s"];
-    let (address, _, qsfs) = daemons.bootstrap("m1", &more);
-    let mut cluster = Cluster {
-        qsfs,
-        metads: vec![address],
-        daemons,
-    };
-    let token = cluster.qsfs.create_token("agent");
-    cluster.daemons.join_agent("a1", "ams", &token, 2, &[]);
+/// Starts one metad, one agent with two backends, and the volume `early`, whose kit is `early.kit`.
+fn start() -> ManualCluster {
+    let mut cluster = ManualCluster::bootstrap("--heartbeat 300ms --lease-ttl 5s");
+    cluster.join_agent("a1", "ams", 2, &[]);
     let kit = cluster.path("early.kit");
     let create = [
         "volume", "create", "early", "--policy", "1+1", "--kit", &kit,
@@ -37,24 +24,14 @@ fn start() -> Cluster {
     cluster
 }
 
-impl Cluster {
-    fn path(&self, name: &str) -> String {
-        self.daemons.path(name)
-    }
-
-    fn join_metad(&mut self, name: &str) {
-        let token = self.qsfs.create_token("metad");
-        self.metads
-            .push(self.daemons.join_metad(name, "par", &token));
-    }
-
+impl ManualCluster {
     /// The binary with an empty home directory, as on a new machine.
     fn elsewhere(&self, home: &str) -> Binary {
         fs::create_dir(self.path(home)).unwrap();
         Binary::new(PROGRAM, self.path(home))
     }
 
-    fn mount(&self, machine: &Binary, dir: &str, more: &[&str]) -> CommandOutput {
+    fn mount_early(&self, machine: &Binary, dir: &str, more: &[&str]) -> CommandOutput {
         let dir = self.path(dir);
         fs::create_dir_all(&dir).unwrap();
         machine.run([&["mount", "early", &dir], more].concat())
@@ -71,8 +48,8 @@ fn a_kit_works_after_its_metadata_nodes_were_replaced() {
     let mut cluster = start();
     let early = cluster.path("early.kit");
     let late = cluster.path("late.kit");
-    cluster.join_metad("m2");
-    cluster.join_metad("m3");
+    cluster.join_metad("m2", "par");
+    cluster.join_metad("m3", "par");
     wait_for("three voters, and an agent that knows them", || {
         let output = cluster.qsfs.run(["metad", "members"]);
         let known = fs::read_to_string(cluster.path("a1") + "/agent.toml").unwrap_or_default();
@@ -105,7 +82,7 @@ fn a_kit_works_after_its_metadata_nodes_were_replaced() {
 
     eprintln!("-- a machine that has only the old kit gets advice");
     let bare = cluster.elsewhere("bare");
-    let refused = cluster.mount(&bare, "mnt1", &["--kit", &early, "--takeover"]);
+    let refused = cluster.mount_early(&bare, "mnt1", &["--kit", &early, "--takeover"]);
     refused
         .code_is(13)
         .fails_naming(&[&cluster.metads[0], "export-kit", "client join"]);
@@ -117,7 +94,7 @@ fn a_kit_works_after_its_metadata_nodes_were_replaced() {
     eprintln!("-- with the new kit it finds the cluster, and from then on with the old one too");
     bare.run(["key", "verify-kit", "--kit", &late]).ok();
     cluster
-        .mount(&bare, "mnt1", &["--kit", &early, "--takeover"])
+        .mount_early(&bare, "mnt1", &["--kit", &early, "--takeover"])
         .ok();
     bare.run(["umount", &cluster.path("mnt1")]).ok();
     let aged = bare.run(["key", "verify-kit", "--kit", &early]).ok();
@@ -130,7 +107,9 @@ fn a_kit_works_after_its_metadata_nodes_were_replaced() {
     joined
         .run(["client", "join", "--token-file", &token_file])
         .ok();
-    cluster.mount(&joined, "mnt2", &["--kit", &early]).ok();
+    cluster
+        .mount_early(&joined, "mnt2", &["--kit", &early])
+        .ok();
     let third = cluster.path("third.kit");
     joined
         .run(["key", "export-kit", "early", "--kit", &third])
@@ -195,7 +174,9 @@ fn a_kit_changed_by_an_editor_or_mail_program_still_works() {
     joined.run(["backend", "list"]).ok();
     if skip_reason().is_none() {
         fs::write(&changed, damaged).unwrap();
-        cluster.mount(&joined, "mnt", &["--kit", &changed]).ok();
+        cluster
+            .mount_early(&joined, "mnt", &["--kit", &changed])
+            .ok();
         joined.run(["umount", &cluster.path("mnt")]).ok();
     }
 }
@@ -237,7 +218,7 @@ fn unpushed_data_of_a_fenced_writer_is_listed() {
     let (old, state) = (cluster.path("old"), cluster.path("old-state"));
     // With a tail, the new writer would get these files.
     let mount_old = || {
-        cluster.mount(
+        cluster.mount_early(
             &cluster.qsfs,
             "old",
             &["--state-dir", &state, "--tail-rate=off"],
@@ -257,7 +238,7 @@ fn unpushed_data_of_a_fenced_writer_is_listed() {
     let kit = cluster.path("early.kit");
     let new = cluster.elsewhere("new-home");
     cluster
-        .mount(&new, "new", &["--kit", &kit, "--takeover"])
+        .mount_early(&new, "new", &["--kit", &kit, "--takeover"])
         .ok();
     fs::write(cluster.path("new") + "/other", b"other").unwrap();
     new.run(["sync", &cluster.path("new")]).ok();
@@ -307,7 +288,7 @@ fn a_fenced_client_exports_its_unpushed_files() {
     let (old, state) = (cluster.path("old"), cluster.path("old-state"));
     // With a tail, the new writer would get these files.
     let mount_old = || {
-        cluster.mount(
+        cluster.mount_early(
             &cluster.qsfs,
             "old",
             &["--state-dir", &state, "--tail-rate=off"],
@@ -347,7 +328,7 @@ fn a_fenced_client_exports_its_unpushed_files() {
     let new = cluster.elsewhere("new-home");
     let kit = cluster.path("early.kit");
     cluster
-        .mount(&new, "new", &["--kit", &kit, "--takeover"])
+        .mount_early(&new, "new", &["--kit", &kit, "--takeover"])
         .ok();
     fs::write(cluster.path("new") + "/other", b"other").unwrap();
     new.run(["sync", &cluster.path("new")]).ok();
@@ -403,7 +384,7 @@ fn a_recreated_volume_mounts_with_the_old_state_directory() {
     let cluster = start();
     let dir = cluster.path("mnt");
     let state = cluster.path("state");
-    let mount = || cluster.mount(&cluster.qsfs, "mnt", &["--state-dir", &state]);
+    let mount = || cluster.mount_early(&cluster.qsfs, "mnt", &["--state-dir", &state]);
     mount().ok();
     fs::write(format!("{dir}/old"), "old").unwrap();
     cluster.qsfs.run(["umount", &dir]).ok();

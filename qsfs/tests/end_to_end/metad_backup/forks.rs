@@ -1,6 +1,7 @@
 //! The history of a volume forks. Files then returned the bytes of other files, without an error.
 
-use super::{SmallCluster, check, write};
+use super::{check, small_cluster, write};
+use crate::manual_cluster::ManualCluster;
 use qsfs_jepsen_tests::dev_cluster::{shell, skip_reason};
 use qsfs_jepsen_tests::wait::holds;
 use qsfs_jepsen_tests::wait_for;
@@ -13,7 +14,7 @@ fn assert_shows(mount: &Path, names: &[&str]) {
 }
 
 /// Checks the volume from a new machine.
-fn assert_volume_has(cluster: &SmallCluster, names: &[&str]) {
+fn assert_volume_has(cluster: &ManualCluster, names: &[&str]) {
     let fresh = cluster.mount("fresh", &[]);
     assert_shows(&fresh, names);
     cluster.on(&["umount"], &fresh, &[]);
@@ -27,7 +28,7 @@ fn a_machine_that_is_put_back_to_an_image_continues_from_the_volume() {
     if skip_reason().is_some() {
         return;
     }
-    let cluster = SmallCluster::start();
+    let cluster = small_cluster();
     let base = cluster.daemons.base();
     let mount = cluster.mount("mnt", &[]);
     write(&mount, &["base"]);
@@ -53,7 +54,7 @@ fn a_standby_comes_first_after_a_restore_while_a_follower_stays_mounted() {
     if skip_reason().is_some() {
         return;
     }
-    let mut cluster = SmallCluster::start();
+    let mut cluster = small_cluster();
     let writer = cluster.mount("writer", &[]);
     write(&writer, &["old"]);
     cluster.on(&["umount"], &writer, &[]);

@@ -105,7 +105,7 @@ fn programs_keep_their_files_their_locks_and_their_waits() {
     cluster.run("fsck dev --kit ~/dev/volume.kit").ok();
 }
 
-/// Replaces a mount with a process that is stopped as soon as the old process has paused, and until `meanwhile` returns.
+/// Replaces a mount with a process that is stopped from the pause of the old process until `meanwhile` returns.
 fn replace_slowly(
     cluster: &DevCluster,
     mount: &ClientMachine,

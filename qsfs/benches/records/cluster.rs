@@ -3,46 +3,30 @@
 
 use crate::load::VOLUME;
 use crate::memory;
-use anyhow::{Context as _, Result, bail};
-use qsfs_metad::{
-    BootstrapOptions, JoinOptions, RestoreOptions, ServeOptions, bootstrap, join, restore,
-};
+use anyhow::{Context as _, Result};
+use qsfs_jepsen_tests::{Daemons, free_address};
+use qsfs_metad::{BootstrapOptions, JoinOptions, RestoreOptions, bootstrap, join, restore};
 use qsfs_proto::api::ClusterSettings;
 use qsfs_proto::client::MetadClient;
 use qsfs_proto::context::Context;
 use qsfs_proto::status::FindingKind;
+use qsfs_wait::until;
 use qsfs_zstor::id::{ClientId, DatafileId};
-use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
+use std::path::Path;
+use std::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-const DEADLINE: Duration = Duration::from_secs(300);
 const HOUR_MS: u64 = 3_600_000;
 const LOOKS: u64 = 100;
 /// Pages read while a node catches up, at most.
 const LOOKS_AT_MOST: u64 = 1_000_000;
-
-/// Entry point of a child process.
-pub(crate) fn serve(data: &Path) -> Result<()> {
-    let runtime = tokio::runtime::Runtime::new()?;
-    let options = ServeOptions {
-        data: data.to_owned(),
-    };
-    Ok(runtime.block_on(qsfs_metad::serve(options, CancellationToken::new()))?)
-}
-
-fn free_address() -> Result<String> {
-    let listener = std::net::TcpListener::bind("127.0.0.1:0")?;
-    Ok(listener.local_addr()?.to_string())
-}
 
 /// Creates the cluster whose state is loaded afterwards.
 pub(crate) async fn born(data: &Path) -> Result<Context> {
     let born = bootstrap(BootstrapOptions {
         name: "m0".parse()?,
         location: "loc0".parse()?,
-        listen: free_address()?,
+        listen: free_address(),
         advertise: None,
         data: data.to_owned(),
         settings: ClusterSettings {
@@ -59,51 +43,24 @@ pub(crate) async fn born(data: &Path) -> Result<Context> {
     Ok(born.context)
 }
 
-struct Node {
-    data: PathBuf,
-    address: String,
-    child: Child,
+/// Starts the node whose data directory has this name.
+fn serve(daemons: &mut Daemons, root: &Path, name: &str) {
+    daemons.start(
+        name,
+        &[
+            "metad",
+            "serve",
+            "--data",
+            &root.join(name).to_string_lossy(),
+        ],
+    );
 }
 
-impl Node {
-    fn start(data: &Path, address: &str) -> Result<Self> {
-        let child = Command::new(std::env::current_exe()?)
-            .arg("serve")
-            .arg(data)
-            .stdin(Stdio::null())
-            .spawn()?;
-        Ok(Self {
-            data: data.to_owned(),
-            address: address.to_owned(),
-            child,
-        })
-    }
-
-    fn kill(&mut self) -> Result<()> {
-        self.child.kill()?;
-        self.child.wait()?;
-        Ok(())
-    }
-}
-
-impl Drop for Node {
-    fn drop(&mut self) {
-        if let Err(error) = self.kill() {
-            eprintln!("{error}");
-        }
-    }
-}
-
-/// Repeats a check until it is true. Returns the time it took in seconds.
-async fn until<F: Future<Output = bool>>(what: &str, ask: impl Fn() -> F) -> Result<f64> {
+/// Waits until a check is true, and returns the seconds that this has taken.
+async fn timed(what: &str, check: impl AsyncFnMut() -> bool) -> f64 {
     let began = Instant::now();
-    while !ask().await {
-        if began.elapsed() > DEADLINE {
-            bail!("not within {DEADLINE:?}: {what}");
-        }
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
-    Ok(began.elapsed().as_secs_f64())
+    until(what, check).await;
+    began.elapsed().as_secs_f64()
 }
 
 async fn healthy(client: &MetadClient, count: usize) -> bool {
@@ -123,7 +80,7 @@ async fn counted(client: &MetadClient) -> bool {
 }
 
 pub(crate) async fn run(root: &Path, backup: &Path, context: &Context) -> Result<()> {
-    let first = free_address()?;
+    let first = free_address();
     let began = Instant::now();
     let restored = restore(RestoreOptions {
         backup: backup.to_owned(),
@@ -138,18 +95,21 @@ pub(crate) async fn run(root: &Path, backup: &Path, context: &Context) -> Result
         "restoring a backup takes {:.1} s",
         began.elapsed().as_secs_f64()
     );
-    let mut nodes = vec![Node::start(&root.join("m1"), &first)?];
+    let mut daemons = Daemons::new(Path::new(env!("CARGO_BIN_EXE_qsfs")));
+    let memory_of = |daemons: &Daemons, name: &str| memory(daemons.pid(name).cast_unsigned());
+    let mut endpoints = vec![first.clone()];
+    serve(&mut daemons, root, "m1");
     let context = Context::new(vec![first], context.identity().clone(), None);
     let mut client = context.client(ClientId::from_bytes([2; 16]))?;
-    let up = until("the first metad", || healthy(&client, 1)).await?;
-    let plans = until("plans", || counted(&client)).await?;
+    let up = timed("the first metad", async || healthy(&client, 1).await).await;
+    let plans = timed("plans", async || counted(&client).await).await;
     println!(
         "it answers after {up:.1} s and has looked at all records {plans:.1} s later; resident now/peak {}",
-        memory(nodes[0].child.id())
+        memory_of(&daemons, "m1")
     );
     for (number, token) in (2..).zip(&restored.tokens) {
         let name = format!("m{number}");
-        let address = free_address()?;
+        let address = free_address();
         let data = root.join(&name);
         join(JoinOptions {
             token: token.to_string(),
@@ -157,22 +117,22 @@ pub(crate) async fn run(root: &Path, backup: &Path, context: &Context) -> Result
             location: format!("loc{number}").parse()?,
             listen: address.clone(),
             advertise: None,
-            data: data.clone(),
+            data,
         })
         .await?;
-        nodes.push(Node::start(&data, &address)?);
+        serve(&mut daemons, root, &name);
+        endpoints.push(address);
         let done = CancellationToken::new();
         let looking = tokio::spawn(look(client.clone(), LOOKS_AT_MOST, done.clone()));
-        let caught_up = until("a voter more", || healthy(&client, number)).await?;
+        let caught_up = timed("a voter more", async || healthy(&client, number).await).await;
         done.cancel();
         println!(
             "metad {number} joins empty and votes after {caught_up:.1} s; resident now/peak {}; a page of 1,000 \
              records meanwhile: {}",
-            memory(nodes[number - 1].child.id()),
+            memory_of(&daemons, &name),
             looking.await??
         );
     }
-    let endpoints: Vec<_> = nodes.iter().map(|node| node.address.clone()).collect();
     let context = Context::new(endpoints, context.identity().clone(), None);
     client = context.client(ClientId::from_bytes([3; 16]))?;
     println!(
@@ -181,31 +141,26 @@ pub(crate) async fn run(root: &Path, backup: &Path, context: &Context) -> Result
     );
     crate::retention::compare_commits(&client).await?;
     let leader = client.members().await?.into_iter().find(|m| m.leader);
-    let leader = leader.context("no leader")?.address;
-    let dead = nodes.iter().position(|node| node.address == leader);
-    let mut dead = nodes.swap_remove(dead.context("an unknown leader")?);
+    let leader = leader.context("no leader")?.name.to_string();
     let killed = Instant::now();
-    dead.kill()?;
-    until("another leader", || async {
-        client.volumes().await.is_ok()
-    })
-    .await?;
+    daemons.kill(&leader);
+    until("another leader", async || client.volumes().await).await;
     let reads = killed.elapsed().as_secs_f64();
-    until("its plans", || counted(&client)).await?;
+    timed("its plans", async || counted(&client).await).await;
     println!(
         "after the leader was killed reads go on after {reads:.1} s; the new one has looked at all records {:.1} s \
          after the kill",
         killed.elapsed().as_secs_f64()
     );
     let began = Instant::now();
-    nodes.push(Node::start(&dead.data, &dead.address)?);
-    until("three voters again", || healthy(&client, 3)).await?;
+    serve(&mut daemons, root, &leader);
+    timed("three voters again", async || healthy(&client, 3).await).await;
     println!(
         "the killed one votes again {:.1} s after its start",
         began.elapsed().as_secs_f64()
     );
-    for node in &nodes {
-        println!("resident now/peak {}", memory(node.child.id()));
+    for name in ["m1", "m2", "m3"] {
+        println!("resident now/peak {}", memory_of(&daemons, name));
     }
     Ok(())
 }

@@ -2,7 +2,7 @@
 //! a change of leader.
 //!
 //! ```text
-//! cargo run --release -p qsfs-metad --example scale -- [--records 5000000] [--commits 200000] [--dir D] [--no-cluster]
+//! cargo bench -p qsfs --bench records -- [--records 5000000] [--commits 200000] [--dir D] [--no-cluster]
 //!     [--states 720]
 //! ```
 //!
@@ -57,6 +57,7 @@ fn options() -> Result<Options> {
             value.with_context(|| format!("{name} wants a value"))
         };
         match name.as_str() {
+            "--bench" => {}
             "--records" => options.records = value()?.parse()?,
             "--commits" => options.commits = value()?.parse()?,
             "--states" => options.states = value()?.parse()?,
@@ -70,10 +71,10 @@ fn options() -> Result<Options> {
 
 fn main() -> Result<()> {
     let arguments: Vec<String> = std::env::args().collect();
-    match arguments.get(1).map(String::as_str) {
-        Some("serve") => return cluster::serve(Path::new(&arguments[2])),
-        Some("open") => return open(Path::new(&arguments[2])),
-        _ => {}
+    if let [_, verb, dir] = &arguments[..]
+        && verb == "open"
+    {
+        return open(Path::new(dir));
     }
     let options = options()?;
     let temporary = tempfile::tempdir()?;
