@@ -45,6 +45,10 @@ bench-space *ARGS:
 bench-growth *ARGS:
     cargo bench -p qsfs --bench growth -- {{ARGS}}
 
+# Measure the metadata nodes with five million records
+bench-records *ARGS:
+    cargo bench -p qsfs --bench records -- {{ARGS}}
+
 # Measure `qsfs recover` and `qsfs fsck` on large volumes
 bench-recovery *ARGS:
     cargo bench -p qsfs --bench recovery -- {{ARGS}}

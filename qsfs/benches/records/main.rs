@@ -2,8 +2,7 @@
 //! a change of leader.
 //!
 //! ```text
-//! cargo bench -p qsfs --bench records -- [--records 5000000] [--commits 200000] [--dir D] [--no-cluster]
-//!     [--states 720]
+//! just bench-records [--records 5000000] [--commits 200000] [--dir D] [--no-cluster] [--states 720]
 //! ```
 //!
 //! First it applies single commits to the state machine without network and log, which shows the CPU time of a commit
