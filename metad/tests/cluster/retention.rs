@@ -1,6 +1,7 @@
 //! Retained states and lease holders, as callers see them.
 
 use super::*;
+use qsfs_proto::client::Timing;
 use qsfs_proto::query::{Answer, Query};
 
 /// A cluster with a volume, and its backends. The agents must be kept, so that the backends stay up.
@@ -23,7 +24,17 @@ async fn with_volume() -> (Cluster, [FakeAgent; 2], Vec<BackendId>) {
 async fn a_flood_of_records_between_those_of_a_state_is_skipped_in_parts() {
     const FLOOD: u64 = 66 * 1_024;
     let (cluster, _agents, backends) = with_volume().await;
-    let client = &cluster.client;
+    // Without optimization and on a busy machine, one part takes longer than the usual deadline.
+    let timing = Timing {
+        attempt: DEADLINE,
+        read: DEADLINE,
+        ..Timing::default()
+    };
+    let context = &cluster.context;
+    let id = ClientId::from_bytes([9; 16]);
+    let client =
+        &MetadClient::with_timing(context.endpoints().to_vec(), context.identity(), id, timing)
+            .unwrap();
     let volume = VOLUME;
     let epoch = acquire(client).await;
     for datafile in [1, FLOOD + 2] {
@@ -59,7 +70,8 @@ async fn a_flood_of_records_between_those_of_a_state_is_skipped_in_parts() {
         after: DatafileId(1),
         limit: 10,
     });
-    assert!(matches!(part.await, Ok(Answer::Skipped(_))));
+    let part = part.await;
+    assert!(matches!(part, Ok(Answer::Skipped(_))), "{part:?}");
     let then = client.at_state(state);
     let mut listed = vec![DatafileId(0)];
     while let [record] = &then
