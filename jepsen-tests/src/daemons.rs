@@ -217,7 +217,10 @@ impl Daemons {
     /// Sends a signal to a daemon, and returns whether there is one.
     pub(crate) fn signal(&self, name: &str, signal: Signal) -> bool {
         let sent = self.with_child(name, |child| {
-            process::signal(child.id().cast_signed(), signal)
+            // The id of a process that has exited may belong to another process by now.
+            if matches!(child.try_wait(), Ok(None)) {
+                process::signal(child.id().cast_signed(), signal);
+            }
         });
         sent.is_some()
     }

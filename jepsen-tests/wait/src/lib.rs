@@ -1,15 +1,17 @@
-//! How the tests of all crates wait: for a condition, with a deadline that only a hanging test reaches. It is not offered
-//! to other programs.
+//! How the tests of all crates wait: for a condition, with a deadline that only a hanging test reaches. Nothing here is
+//! offered to other programs, so all is hidden.
 
 use std::fmt::Display;
 use std::time::{Duration, Instant};
 
 /// The deadline: far above what any condition needs, so that a slow machine does not fail a test.
+#[doc(hidden)]
 pub const PATIENCE: Duration = Duration::from_secs(90);
 /// The pause between two checks of a condition within the process.
 const PAUSE: Duration = Duration::from_millis(5);
 
 /// What the check of a condition returns: a `bool`, an `Option`, or a `Result` whose error says what is wrong.
+#[doc(hidden)]
 pub trait Check {
     /// What the wait returns.
     type Found;
@@ -46,6 +48,7 @@ impl<T, E: Display> Check for Result<T, E> {
 ///
 /// # Panics
 /// After [`PATIENCE`].
+#[doc(hidden)]
 pub async fn until<C: Check>(what: &str, mut check: impl AsyncFnMut() -> C) -> C::Found {
     let began = tokio::time::Instant::now();
     loop {
@@ -60,12 +63,14 @@ pub async fn until<C: Check>(what: &str, mut check: impl AsyncFnMut() -> C) -> C
 
 /// As [`until`], for a thread.
 #[track_caller]
+#[doc(hidden)]
 pub fn block_until<C: Check>(what: &str, check: impl FnMut() -> C) -> C::Found {
     block_within(PATIENCE, |_| PAUSE, what, check)
 }
 
 /// As [`block_until`], with the deadline and the pauses of [`poll`].
 #[track_caller]
+#[doc(hidden)]
 pub fn block_within<C: Check>(
     patience: Duration,
     pause: impl Fn(Duration) -> Duration,
@@ -80,6 +85,7 @@ pub fn block_within<C: Check>(
 
 /// Repeats a check until it succeeds, and returns its last error after `patience`. `pause` gets the time that has
 /// passed, and returns the time until the next check.
+#[doc(hidden)]
 pub fn poll<T, E>(
     patience: Duration,
     pause: impl Fn(Duration) -> Duration,
