@@ -90,6 +90,8 @@ pub struct SharedMount {
     files: Mutex<OpenFiles>,
     failed_files: Mutex<FailedFiles>,
     recent_parents: Mutex<RecentParents>,
+    /// Held until a loss of the locks has reached all tables and files, so that no half of it is saved.
+    losing_locks: Mutex<()>,
     /// This lock is taken after that of a buffer, and before that of `state`.
     lost_locks: RwLock<LostLocks>,
     processes: OnceLock<Box<dyn Processes>>,
@@ -153,6 +155,7 @@ impl SharedMount {
             files: Mutex::default(),
             failed_files: Mutex::default(),
             recent_parents: Mutex::default(),
+            losing_locks: Mutex::default(),
             lost_locks: RwLock::default(),
             processes: OnceLock::new(),
             space_waits: SpaceWaits::default(),

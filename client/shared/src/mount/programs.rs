@@ -151,6 +151,7 @@ impl SharedMount {
     /// Forgets all locks, because the leader has given them up. What was written to the locked files is dropped, and so
     /// is all else that their programs have written. Every handle of such a file fails from now on.
     pub(super) fn lose_locks(&self) {
+        let _losing = self.losing_locks.lock();
         // An unlock must find its lock in one of the two tables.
         let mut lost = self.lost_locks.write();
         let table = std::mem::take(&mut self.state.lock().locks);

@@ -51,8 +51,8 @@ impl SharedMount {
         });
         // A leader of version 0.7.0 ends the link instead. It then treats the pause like any other silence.
         link.ask(Request::Pause).await;
+        let _losing = self.losing_locks.lock();
         let (files, failed_files) = (self.save_files(), self.failed_files.lock().clone());
-        // Under this lock, no lock is on its way from one table to the other.
         let lost_locks = self.lost_locks.read();
         let state = self.state.lock();
         Ok(SuspendedMount {

@@ -24,7 +24,7 @@ use tokio::task::block_in_place;
 /// How long a follower may make no progress towards the state of the suspended session.
 const CATCH_UP_STALL_MAX: Duration = Duration::from_secs(60);
 const CATCH_UP_LOOK_EVERY: Duration = Duration::from_millis(20);
-/// How long a shared mount may take to settle its writes. The first attempt does not hold up any program.
+/// How long a shared mount may take to settle its writes while programs wait, or may make no progress before that.
 const SETTLE_MAX: Duration = Duration::from_secs(60);
 
 /// What the next session must know. Other versions of the program read the serialized form.
@@ -80,11 +80,19 @@ pub enum SuspendError {
     Unsettled,
 }
 
-/// Waits for a step in the suspension of a shared mount.
-async fn settled<T>(step: impl Future<Output = Result<T, SharedError>>) -> Result<T, SuspendError> {
-    match tokio::time::timeout(SETTLE_MAX, step).await {
-        Ok(Ok(done)) => Ok(done),
-        _ => Err(SuspendError::Unsettled),
+/// Waits for a step in the suspension of a shared mount, for as long as `progress` changes.
+async fn settled<T>(
+    step: impl Future<Output = Result<T, SharedError>>,
+    progress: impl Fn() -> u64,
+) -> Result<T, SuspendError> {
+    let mut step = std::pin::pin!(step);
+    loop {
+        let before = progress();
+        match tokio::time::timeout(SETTLE_MAX, &mut step).await {
+            Ok(Ok(done)) => return Ok(done),
+            Err(_) if progress() != before => {}
+            _ => return Err(SuspendError::Unsettled),
+        }
     }
 }
 
@@ -124,7 +132,7 @@ impl Session {
     pub async fn prepare_suspension(&self) -> Result<(), SuspendError> {
         self.check_suspension()?;
         if let Some(mount) = self.shared_mount() {
-            settled(mount.prepare_suspension()).await?;
+            settled(mount.prepare_suspension(), || mount.report().buffered_bytes).await?;
         }
         if self.mount.role.get() == Role::Writer {
             return block_in_place(|| self.local().sync()).map_err(SuspendError::Store);
@@ -179,7 +187,7 @@ impl Session {
 
     async fn try_suspend(&self) -> Result<SuspendedSession, SuspendError> {
         let shared = match self.shared_mount() {
-            Some(mount) => Some(settled(mount.suspend()).await?),
+            Some(mount) => Some(settled(mount.suspend(), || 0).await?),
             None => None,
         };
         self.check_suspension()?;
