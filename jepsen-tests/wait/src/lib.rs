@@ -49,12 +49,22 @@ impl<T, E: Display> Check for Result<T, E> {
 /// # Panics
 /// After [`PATIENCE`].
 #[doc(hidden)]
-pub async fn until<C: Check>(what: &str, mut check: impl AsyncFnMut() -> C) -> C::Found {
+pub async fn until<C: Check>(what: &str, check: impl AsyncFnMut() -> C) -> C::Found {
+    within(PATIENCE, what, check).await
+}
+
+/// As [`until`], with another deadline.
+#[doc(hidden)]
+pub async fn within<C: Check>(
+    patience: Duration,
+    what: &str,
+    mut check: impl AsyncFnMut() -> C,
+) -> C::Found {
     let began = tokio::time::Instant::now();
     loop {
         match check().await.found() {
             Ok(found) => return found,
-            Err(complaint) if began.elapsed() > PATIENCE => give_up(PATIENCE, what, &complaint),
+            Err(complaint) if began.elapsed() > patience => give_up(patience, what, &complaint),
             Err(_) => {}
         }
         tokio::time::sleep(PAUSE).await;

@@ -13,7 +13,7 @@ use qsfs_proto::status::FindingKind;
 use qsfs_wait::until;
 use qsfs_zstor::id::{ClientId, DatafileId};
 use std::path::Path;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 use tokio_util::sync::CancellationToken;
 
 const HOUR_MS: u64 = 3_600_000;
@@ -59,7 +59,7 @@ fn serve(daemons: &mut Daemons, root: &Path, name: &str) {
 /// Waits until a check is true, and returns the seconds that this has taken.
 async fn timed(what: &str, check: impl AsyncFnMut() -> bool) -> f64 {
     let began = Instant::now();
-    until(what, check).await;
+    qsfs_wait::within(Duration::from_secs(600), what, check).await;
     began.elapsed().as_secs_f64()
 }
 

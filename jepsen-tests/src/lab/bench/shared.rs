@@ -210,8 +210,11 @@ impl Bench<'_> {
     fn write_until_leading(&self, mount: &LabMount) -> Duration {
         let start = Instant::now();
         self.cluster.wait("the writing mount to lead", || {
-            let path = mount.path_of(format!("file-{}", rand::random::<u64>()));
-            fs::write(path, SMALL_FILE).expect("a file can be written");
+            // With a pause after each file, the mount would make too few changes to get the lead.
+            for _ in 0..10 {
+                let path = mount.path_of(format!("file-{}", rand::random::<u64>()));
+                fs::write(path, SMALL_FILE).expect("a file can be written");
+            }
             holds(mount.leads(), "another mount leads")
         });
         start.elapsed()
