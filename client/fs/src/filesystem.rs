@@ -19,6 +19,7 @@ mod flags;
 mod following;
 mod in_use;
 mod names;
+pub(crate) mod objects;
 mod open_files;
 mod paths;
 mod quota_moves;
@@ -408,6 +409,9 @@ impl FileSystem {
                     flags::check(found, action)?;
                     self.check_restore(action)?;
                 }
+                // This comes after the checks, because an append-only file can grow although it keeps its attributes.
+                let outdating = objects::outdate_description(found, &together)?;
+                together.also.extend(outdating);
                 Ok(together)
             },
             |record| self.store.append_journal(record).map_err(FsError::from),

@@ -1,3 +1,4 @@
 //! What the other crates of QSFS need from this one. It is not offered to other programs, and may change at any time.
 
+pub use crate::filesystem::objects::{OBJECT_XATTR, SETTER_XATTR, UMASK_XATTR};
 pub use crate::namespace::fragments::Fragment;

@@ -669,6 +669,11 @@ impl<K: MountKind> Filesystem for Adapter<K> {
             return serving.reply.error(Errno::EOPNOTSUPP);
         }
         let (ino, name, value) = (K::ino(file), bytes(name), value.to_vec());
+        // The filesystem records who sets this attribute.
+        let caller = match name == qsfs_fs::internal::OBJECT_XATTR.as_bytes() {
+            true => resolve_caller(request, self.parts.caller_ids),
+            false => caller(request),
+        };
         let change = if is_acl(&name) {
             let thread = self.parts.caller_ids.of(request);
             let clear_setgid = setgid::must_clear(self.known_attributes(file), thread);
@@ -686,7 +691,7 @@ impl<K: MountKind> Filesystem for Adapter<K> {
                 mode: xattr_mode(flags),
             }
         };
-        make_change(serving, change);
+        serving.done(async move |kind| kind.calls().change(change, caller, None).await);
     }
 
     fn getxattr(

@@ -1,5 +1,6 @@
 //! Reads and changes attributes and extended attributes.
 
+use super::objects::{self, OBJECT_XATTR, SETTER_XATTR};
 use super::{CONTROL_XATTR, Caller, FileSystem, FsError, NAME_BYTES_MAX, acl};
 use crate::namespace::{Action, ActionGroup, ApplyError, Attributes, Ino, Time, XattrMode};
 use serde::{Deserialize, Serialize};
@@ -113,12 +114,15 @@ impl FileSystem {
             return self.set_acl(ino, name, value, false, caller);
         }
         self.execute(caller.now, |_| {
-            Ok(Action::SetXattr {
+            let set = Action::SetXattr {
                 ino,
                 name: name.to_vec(),
                 value: value.to_vec(),
                 mode,
-            })
+            };
+            let setter = (name == OBJECT_XATTR.as_bytes())
+                .then(|| objects::set_number(ino, SETTER_XATTR, caller.uid));
+            Ok(ActionGroup::new(set, Vec::from_iter(setter)))
         })
     }
 
@@ -137,15 +141,15 @@ impl FileSystem {
             .ok_or_else(|| self.stale_or(ino, FsError::NoXattr))
     }
 
-    /// Returns the names of all extended attributes, each followed by NUL.
+    /// Returns the names of the extended attributes, each followed by NUL. The settings of S3 gateways are left out.
     pub fn listxattr(&self, ino: Ino) -> Result<Vec<u8>, FsError> {
         let mut names = self.namespace.xattrs(ino)?;
         if let Some(file) = self.retained(ino) {
             names = file.xattrs.keys().cloned().collect();
         }
         let mut list = Vec::new();
-        for name in names {
-            list.extend_from_slice(&name);
+        for name in names.iter().filter(|name| objects::is_listed(name)) {
+            list.extend_from_slice(name);
             list.push(0);
         }
         Ok(list)

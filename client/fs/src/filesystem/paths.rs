@@ -2,16 +2,17 @@
 //! way are created and removed together with the file. Symlinks and snapshots are never followed.
 
 use super::names::{NewInode, check_name};
-use super::{Caller, FileSystem, FsError, XATTR_VALUE_BYTES_MAX, acl, sharing};
-use crate::namespace::{
-    Action, ActionGroup, ApplyError, Attributes, Ino, PlanContext, Time, XattrMode,
-};
+use super::objects::{UMASK_XATTR, set_number};
+use super::{Caller, FileSystem, FsError, NewMode, XATTR_VALUE_BYTES_MAX, acl, sharing};
+use crate::namespace::{Action, ActionGroup, Attributes, Ino, PlanContext, Time, XattrMode};
 use crate::store_api::DataExtent;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 /// An operation has cookies for only so many new names.
 const NEW_NAMES_MAX: usize = 4;
+/// The umask with which a directory that was made otherwise would return.
+const USUAL_UMASK: u32 = 0o022;
 
 /// Identifies the contents of a file without reading them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -107,6 +108,28 @@ impl FoundPath {
         let index = self.directories.len() - 1;
         (self.directories[index], &target.names[index..])
     }
+
+    /// Returns the actions that remove the directories which are empty once the last one has lost `lost` entries.
+    /// `may_go` gets each directory after its parent.
+    fn emptied(
+        &self,
+        plan: &PlanContext<'_, '_>,
+        target: &PathTarget,
+        mut lost: u64,
+        may_go: impl Fn([Ino; 2]) -> Result<bool, FsError>,
+    ) -> Result<Vec<Action>, FsError> {
+        let mut actions = Vec::new();
+        let pairs = self.directories.array_windows().zip(&target.names);
+        for (&[parent, directory], name) in pairs.rev() {
+            if plan.entry_count(directory)? > lost || !may_go([parent, directory])? {
+                break;
+            }
+            let name = name.clone();
+            actions.push(Action::Rmdir { parent, name });
+            lost = 1;
+        }
+        Ok(actions)
+    }
 }
 
 impl PathTarget {
@@ -138,6 +161,40 @@ impl PathTarget {
     }
 }
 
+fn new_inode(kind: u32, umask: u32) -> NewInode<'static> {
+    let mode = if kind == libc::S_IFDIR { 0o777 } else { 0o666 };
+    NewInode::of(kind, NewMode { mode, umask })
+}
+
+impl PlanContext<'_, '_> {
+    /// Returns `None` unless [`FileSystem::put_path`] has made this directory.
+    fn umask_of(&self, directory: Ino) -> Result<Option<u32>, FsError> {
+        let mark = self.xattr(directory, UMASK_XATTR.as_bytes())?;
+        Ok(mark.and_then(|mark| String::from_utf8(mark).ok()?.parse().ok()))
+    }
+
+    /// Whether a directory that is removed and made again has the same owner, permissions, flags and quota.
+    fn would_return_unchanged(
+        &self,
+        [parent, directory]: [Ino; 2],
+        caller: Caller,
+    ) -> Result<bool, FsError> {
+        let found = self.attributes(directory)?.ok_or(FsError::NotFound)?;
+        let umask = self.umask_of(directory)?.unwrap_or(USUAL_UMASK);
+        let new = new_inode(libc::S_IFDIR, umask).actions(self, (parent, b""), caller)?;
+        let mut is_same = matches!(new.action, Action::Create { mode, uid, gid, .. }
+            if (mode, uid, gid) == (found.mode, found.uid, found.gid));
+        for acl in [acl::ACCESS, acl::DEFAULT] {
+            let inherited = new.also.iter().find_map(|action| match action {
+                Action::SetXattr { name, value, .. } if name == acl => Some(value),
+                _ => None,
+            });
+            is_same &= self.xattr(directory, acl)?.as_ref() == inherited;
+        }
+        Ok(is_same && found.flags == 0 && !self.has_quota(directory)?)
+    }
+}
+
 /// Collects the actions of an operation that creates each new inode within the one before it.
 struct NewPath<'p, 'a, 'd> {
     plan: &'p PlanContext<'a, 'd>,
@@ -152,14 +209,7 @@ struct NewPath<'p, 'a, 'd> {
 
 impl NewPath<'_, '_, '_> {
     fn create(&mut self, name: &[u8], kind: u32) -> Result<Ino, FsError> {
-        let mode = if kind == libc::S_IFDIR { 0o777 } else { 0o666 };
-        let inode = NewInode::of(
-            kind,
-            super::NewMode {
-                mode,
-                umask: self.umask,
-            },
-        );
+        let inode = new_inode(kind, self.umask);
         let ActionGroup { action, also } =
             inode.actions(self.plan, (self.ancestor, name), self.caller)?;
         let new = self.plan.new_ino.max(Ino(self.last.0 + 1));
@@ -171,6 +221,8 @@ impl NewPath<'_, '_, '_> {
             }
             self.actions.push(action);
         }
+        let mark = (kind == libc::S_IFDIR).then(|| set_number(new, UMASK_XATTR, self.umask));
+        self.actions.extend(mark);
         self.last = new;
         Ok(new)
     }
@@ -240,7 +292,7 @@ impl PutPath {
 
 impl FileSystem {
     /// Puts a file with its attributes at a path, and replaces a file that is there. Nobody sees a state in between,
-    /// except for the first directories of a path that lacks more than three.
+    /// except for the first directories of a path that lacks more than three. They go again if the file is refused.
     pub fn put_path(&self, put: &PutPath, caller: Caller) -> Result<(), FsError> {
         for (name, value) in &put.xattrs {
             Self::check_xattr(name)?;
@@ -265,8 +317,9 @@ impl FileSystem {
         let call = sharing::CALL.take();
         let mut is_done = false;
         let mut rest = None;
+        let mut first_new = None;
         while !is_done {
-            self.execute(caller.now, |plan| {
+            let outcome = self.execute(caller.now, |plan| {
                 let found = put.target.find(plan)?;
                 let (ancestor, names) = found.end(&put.target);
                 let (name, directories) = names.split_last().expect("a path has a name");
@@ -282,6 +335,7 @@ impl FileSystem {
                     new.create(directory, libc::S_IFDIR)?;
                 }
                 if names.len() > NEW_NAMES_MAX {
+                    first_new.get_or_insert(plan.new_ino);
                     return Ok(group(new.actions));
                 }
                 let ino = match (found.file, &put.contents) {
@@ -304,14 +358,43 @@ impl FileSystem {
                 is_done = true;
                 sharing::CALL.set(call);
                 Ok(group(new.actions))
-            })?;
+            });
+            if let (Err(_), Some(first)) = (&outcome, first_new) {
+                sharing::CALL.set(None);
+                // This fails if nothing was made, if others use the directories by now, or if nothing can be written.
+                let _ = self.remove_new_directories(&put.target, first, caller);
+            }
+            outcome?;
         }
         self.reap_rest(rest, caller.now);
         Ok(())
     }
 
-    /// Removes the file at a path, and the directories that become empty, unless they have the marker, a quota or
-    /// flags. A directory that is not empty only loses its marker.
+    /// Removes the empty directories at the end of a path, as far as they are not older than the inode `first`.
+    fn remove_new_directories(
+        &self,
+        target: &PathTarget,
+        first: Ino,
+        caller: Caller,
+    ) -> Result<(), FsError> {
+        let target = PathTarget {
+            expected: ExpectedFile::Any,
+            ..target.clone()
+        };
+        self.execute(caller.now, |plan| {
+            let found = target.find(plan)?;
+            let actions =
+                found.emptied(plan, &target, 0, |[_, directory]| Ok(directory >= first))?;
+            match actions.is_empty() {
+                true => Err(FsError::NotFound),
+                false => Ok(group(actions)),
+            }
+        })
+    }
+
+    /// Removes the file at a path, and the directories that become empty if [`Self::put_path`] has made them and they
+    /// lack the marker. A directory that is not empty only loses its marker. No directory is removed that has an owner,
+    /// permissions, flags or a quota of its own.
     pub fn remove_path(&self, remove: &RemovePath, caller: Caller) -> Result<(), FsError> {
         let RemovePath {
             target,
@@ -338,6 +421,11 @@ impl FileSystem {
                 .into());
             }
             let (parent, names) = found.end(target);
+            if *is_directory && !plan.would_return_unchanged([parent, file.ino], caller)? {
+                return Err(FsError::NotPermitted(
+                    "the directory has an owner, permissions, flags or a quota of its own",
+                ));
+            }
             let name = names[0].clone();
             let reap;
             (reap, rest) = self.prepare_removal(plan, parent, &name, caller)?;
@@ -345,25 +433,14 @@ impl FileSystem {
                 true => Action::Rmdir { parent, name },
                 false => Action::Unlink { parent, name, reap },
             }];
-            let has_flags = |ino| {
-                Ok::<_, ApplyError>(plan.attributes(ino)?.is_some_and(|found| found.flags != 0))
-            };
-            for (&[parent, directory], name) in
-                found.directories.array_windows().zip(&target.names).rev()
-            {
-                if plan.entry_count(directory)? > 1
-                    || plan.xattr(directory, marker)?.is_some()
-                    || plan.has_quota(directory)?
-                    || has_flags(directory)?
-                    || has_flags(parent)?
-                {
-                    break;
-                }
-                actions.push(Action::Rmdir {
-                    parent,
-                    name: name.clone(),
-                });
-            }
+            actions.extend(found.emptied(plan, target, 1, |[parent, directory]| {
+                Ok(plan.umask_of(directory)?.is_some()
+                    && plan.xattr(directory, marker)?.is_none()
+                    && plan
+                        .attributes(parent)?
+                        .is_some_and(|found| found.flags == 0)
+                    && plan.would_return_unchanged([parent, directory], caller)?)
+            })?);
             Ok(group(actions))
         })?;
         self.reap_rest(rest, caller.now);

@@ -3,7 +3,8 @@
 use super::scenarios::fresh;
 use super::*;
 use crate::filesystem::{ExpectedFile, PathContents, PathTarget, PutPath, RemovePath};
-use crate::namespace::{Attributes, CallId, MountId};
+use crate::internal::OBJECT_XATTR;
+use crate::namespace::{Attributes, CallId, MountId, QuotaLimits};
 use qsfs_types::ErrorKind;
 
 const MARKER: &[u8] = b"user.marker";
@@ -39,17 +40,17 @@ fn put_file(fs: &FileSystem, path: &str, expected: ExpectedFile) -> Result<(), F
     )
 }
 
+fn try_remove(fs: &FileSystem, path: &str, is_directory: bool) -> Result<(), FsError> {
+    let remove = RemovePath {
+        target: target(path, ExpectedFile::Any),
+        is_directory,
+        marker: MARKER.to_vec(),
+    };
+    fs.remove_path(&remove, at(6))
+}
+
 fn remove(fs: &FileSystem, path: &str, is_directory: bool) {
-    let target = target(path, ExpectedFile::Any);
-    fs.remove_path(
-        &RemovePath {
-            target,
-            is_directory,
-            marker: MARKER.to_vec(),
-        },
-        at(6),
-    )
-    .unwrap();
+    try_remove(fs, path, is_directory).unwrap();
 }
 
 fn find(fs: &FileSystem, path: &str) -> Option<Attributes> {
@@ -124,4 +125,72 @@ fn empty_directories_go_with_their_last_file_unless_they_have_the_marker() {
     remove(&fs, "a/kept/file", false);
     assert_eq!(fs.namespace().inodes(), 1);
     assert_eq!(fs.namespace().contradictions().unwrap(), [].into());
+}
+
+#[test]
+fn a_directory_stays_if_a_program_has_made_it_or_changed_its_permissions() {
+    let (fs, _store, _dir) = fresh(1000);
+    fs.mkdir(Ino::ROOT, b"made", 0o755, at(5)).unwrap();
+    for path in ["made/a/file", "changed/file"] {
+        put_file(&fs, path, ExpectedFile::Any).unwrap();
+    }
+    let private = AttributeChange {
+        mode: Some(0o700),
+        ..AttributeChange::default()
+    };
+    fs.setattr(find(&fs, "changed").unwrap().ino, private, at(5))
+        .unwrap();
+    remove(&fs, "made/a/file", false);
+    remove(&fs, "changed/file", false);
+    assert!(find(&fs, "made/a").is_none());
+    remove(&fs, "made", true);
+    let refusal = try_remove(&fs, "changed", true).unwrap_err();
+    assert_eq!(refusal.kind(), ErrorKind::NotPermitted);
+}
+
+#[test]
+fn a_refused_file_leaves_no_directories() {
+    let (fs, _store, _dir) = fresh(1000);
+    put(
+        &fs,
+        target("a/b", ExpectedFile::Any),
+        PathContents::Directory,
+    )
+    .unwrap();
+    let limits = QuotaLimits { bytes: 1, files: 0 };
+    fs.set_quota(find(&fs, "a").unwrap().ino, Some(limits), at(5).now)
+        .unwrap();
+    let refusal = put_file(&fs, "a/b/1/2/3/4/5/6/7/8/9/file", ExpectedFile::Any).unwrap_err();
+    assert_eq!(refusal.kind(), ErrorKind::OverQuota);
+    assert_eq!(fs.namespace().inodes(), 3);
+}
+
+#[test]
+fn every_change_of_the_bytes_removes_the_description_of_an_object() {
+    let (fs, _store, _dir) = fresh(1000);
+    put_file(&fs, "source", ExpectedFile::Any).unwrap();
+    put_file(&fs, "object", ExpectedFile::Any).unwrap();
+    let [source, ino] = ["source", "object"].map(|path| find(&fs, path).unwrap().ino);
+    let same_size = AttributeChange {
+        size: Some(5),
+        ..AttributeChange::default()
+    };
+    let punch = libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE;
+    let changes: [&dyn Fn(); 4] = [
+        &|| assert!(fs.write(ino, 0, b"H", false, at(6)).is_ok()),
+        &|| fs.fallocate(ino, 1, 1, punch, false, at(6)).unwrap(),
+        &|| {
+            assert!(
+                fs.copy_range((source, 0), (ino, 1), 2, false, at(6))
+                    .is_ok()
+            )
+        },
+        &|| assert!(fs.setattr(ino, same_size, at(6)).is_ok()),
+    ];
+    for change in changes {
+        fs.setxattr(ino, OBJECT_XATTR.as_bytes(), b"{}", XattrMode::Any, at(5))
+            .unwrap();
+        change();
+        assert_eq!(fs.listxattr(ino).unwrap(), [MARKER, b"\0"].concat());
+    }
 }
