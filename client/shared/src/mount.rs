@@ -61,6 +61,18 @@ type Result<T> = std::result::Result<T, SharedError>;
 pub struct SharedOptions {
     /// While this mount leads, its changes are answered before they are settled. Only `fsync` and unlocking wait.
     pub leader_async: bool,
+    /// Halves the buffers for writes, and makes smaller datafiles, for a process that needs memory for other things.
+    #[doc(hidden)]
+    pub saves_memory: bool,
+}
+
+impl SharedOptions {
+    const fn buffered_bytes_max(self) -> usize {
+        match self.saves_memory {
+            true => BUFFERED_BYTES_MAX / 2,
+            false => BUFFERED_BYTES_MAX,
+        }
+    }
 }
 
 /// Who a shared mount is.
@@ -160,7 +172,7 @@ impl SharedMount {
             processes: OnceLock::new(),
             space_waits: SpaceWaits::default(),
             slots: CallSlots::default(),
-            buffer_room: Arc::new(Semaphore::new(BUFFERED_BYTES_MAX)),
+            buffer_room: Arc::new(Semaphore::new(options.buffered_bytes_max())),
         })
     }
 
@@ -313,7 +325,8 @@ impl SharedMount {
             } else {
                 millis(round_trip)
             },
-            buffered_bytes: (BUFFERED_BYTES_MAX - self.buffer_room.available_permits()) as u64,
+            buffered_bytes: (self.options.buffered_bytes_max()
+                - self.buffer_room.available_permits()) as u64,
             lock_waits: leader.map(|leader| leader.lock_waits()).unwrap_or_default(),
         }
     }

@@ -111,6 +111,8 @@ pub struct LocalStore {
     media: Arc<dyn Media>,
     dir: StateDir,
     settings: RwLock<StoreSettings>,
+    /// A limit of this process on the size of datafiles, which the push holds in memory.
+    pub(crate) datafile_bytes_max: AtomicU64,
     next_id: AtomicU64,
     active: Active,
     checkpoint_gate: CheckpointGate,
@@ -166,6 +168,7 @@ impl LocalStore {
             media,
             dir,
             settings: RwLock::new(settings),
+            datafile_bytes_max: AtomicU64::new(u64::MAX),
             next_id: AtomicU64::new(next_id.0),
             active: Active::default(),
             checkpoint_gate: CheckpointGate::default(),
@@ -227,7 +230,8 @@ impl LocalStore {
     /// Returns the size at which a data datafile is currently closed. The size is below the configured size if the
     /// backlog must stay small.
     pub(crate) fn datafile_bytes(&self) -> u64 {
-        let setting = self.settings().datafile_bytes;
+        let own_max = self.datafile_bytes_max.load(Ordering::Relaxed);
+        let setting = self.settings().datafile_bytes.min(own_max);
         let most = self.backlog.datafile_bytes_max();
         // With whole groups, the large reads of a file that continues in the next datafile each touch one group.
         let group = u64::from(qsfs_zstor::codec::CHUNK_BYTES);

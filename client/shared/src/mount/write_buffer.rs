@@ -17,8 +17,8 @@ const BATCH_BYTES_MIN: usize = 2 << 20;
 const BATCH_BYTES_MAX: usize = 16 << 20;
 /// A batch is complete when it has `1 / BATCH_PART` of what was written before it, within the limits above.
 const BATCH_PART: usize = 24;
-/// The size at which all batches of the leading mount are complete. Compaction would merge smaller datafiles, and so
-/// push their bytes a second time. Larger batches would take too much memory, because the push holds them too.
+/// The size at which all batches of the leading mount are complete, and the first ones of a file without a name.
+/// Larger batches would take too much memory, because the push holds them too.
 pub(super) const LEADER_BATCH_BYTES: usize = 8 << 20;
 
 /// Writes in the order in which programs made them.
@@ -157,18 +157,20 @@ impl WriteBuffer {
         self.open.is_none() && self.last_batch_bytes > super::writes::INLINE_BYTES_MAX
     }
 
-    /// Keeps a turn until the open batch is settled.
-    pub(super) fn keep_turn(&mut self, turn: OwnedSemaphorePermit) {
+    /// Keeps a turn until the open batch is settled, or gives its turn up.
+    pub(super) fn set_turn(&mut self, turn: Option<OwnedSemaphorePermit>) {
         if let Some(batch) = &mut self.open {
-            batch.turn = Some(turn);
+            batch.turn = turn;
         }
     }
 
     /// Whether the open batch must be sealed before the next write.
-    pub(super) fn is_batch_complete(&self, stages_here: bool) -> bool {
-        let bytes_max = match stages_here {
-            true => LEADER_BATCH_BYTES,
-            false => (self.sealed_bytes / BATCH_PART).clamp(BATCH_BYTES_MIN, BATCH_BYTES_MAX),
+    pub(super) fn is_batch_complete(&self, stages_here: bool, is_unnamed: bool) -> bool {
+        let grown = self.sealed_bytes / BATCH_PART;
+        let bytes_max = match (stages_here, is_unnamed) {
+            (true, _) => LEADER_BATCH_BYTES,
+            (false, true) => grown.clamp(LEADER_BATCH_BYTES, BATCH_BYTES_MAX),
+            (false, false) => grown.clamp(BATCH_BYTES_MIN, BATCH_BYTES_MAX),
         };
         let open = self.open.as_ref();
         open.is_some_and(|batch| batch.data.len() >= bytes_max || batch.ranges.len() >= RANGES_MAX)
@@ -361,14 +363,15 @@ mod tests {
         };
         let mut buffer = WriteBuffer::default();
         append(&mut buffer, 7 << 20);
-        assert!(buffer.is_batch_complete(false) && !buffer.is_batch_complete(true));
+        assert!(buffer.is_batch_complete(false, false) && !buffer.is_batch_complete(true, false));
+        assert!(!buffer.is_batch_complete(false, true));
         append(&mut buffer, 1 << 20);
-        assert!(buffer.is_batch_complete(true) && !buffer.needs_turn());
+        assert!(buffer.is_batch_complete(true, false) && !buffer.needs_turn());
         buffer.seal();
         assert!(buffer.needs_turn());
 
         append(&mut buffer, 100);
-        buffer.keep_turn(Arc::clone(&turns).try_acquire_owned().expect("it is free"));
+        buffer.set_turn(Arc::clone(&turns).try_acquire_owned().ok());
         buffer.seal();
         assert!(!buffer.needs_turn(), "the large write has ended");
         for free in [0, 1] {

@@ -38,6 +38,9 @@ const UPLOAD_PART_BYTES: usize = 64 << 10;
 const BATCHES_AHEAD_MAX: u64 = 2 * STAGING_MAX as u64;
 /// A batch takes further writes for this long, and for as long as the batch before it is on its way.
 const BATCH_DELAY: Duration = Duration::from_millis(100);
+/// Nobody else can read a file without a name, such as an upload. So its batch waits this long for a slow writer, to
+/// become one datafile instead of many that pass through the tail and are merged later.
+const UNNAMED_BATCH_DELAY: Duration = Duration::from_secs(60);
 /// After this time a batch begins without a turn, so that every file keeps moving on a slow link.
 const TURN_WAIT_MAX: Duration = Duration::from_secs(3);
 
@@ -242,12 +245,12 @@ impl SharedMount {
                 thread,
                 room,
             });
-            if let Some(turn) = turn {
-                buffer.keep_turn(turn);
+            if turn.is_some() {
+                buffer.set_turn(turn);
             }
             // Where a call costs no round trip, writes are collected only while an earlier batch is held up.
             let goes_at_once = link.answers_early && *file.finished.borrow() == buffer.batches;
-            if goes_at_once || buffer.is_batch_complete(link.stages_here()) {
+            if goes_at_once || buffer.is_batch_complete(link.stages_here(), file.is_unnamed()) {
                 self.seal(file, buffer);
             } else if is_first {
                 tokio::spawn(Arc::clone(self).seal_soon(Arc::clone(file), buffer.batches));
@@ -288,8 +291,19 @@ impl SharedMount {
 
     /// Seals the open batch after a delay, unless more than `batches` batches have been sealed by then.
     async fn seal_soon(self: Arc<Self>, file: Arc<OpenFile>, batches: u64) {
+        let begun = Instant::now();
         tokio::time::sleep(BATCH_DELAY).await;
         file.until_finished(batches).await;
+        while file.is_unnamed()
+            && begun.elapsed() < UNNAMED_BATCH_DELAY
+            && self.buffer_room.available_permits() > RESERVED_BYTES
+        {
+            match &mut *file.buffer.lock() {
+                buffer if buffer.batches == batches => buffer.set_turn(None),
+                _ => return,
+            }
+            tokio::time::sleep(BATCH_DELAY).await;
+        }
         let buffer = file.buffer.lock();
         if buffer.batches == batches {
             self.seal(&file, buffer);

@@ -50,8 +50,12 @@ const CHEAP_LIVE_PERCENT: u64 = 45;
 const RETAINED_LIVE_PERCENT: u64 = 50;
 /// A datafile counts as small below `1 / SMALL_PART` of the normal size.
 const SMALL_PART: u64 = 8;
-/// Small datafiles are merged once there are this many, because each costs a record and a piece on every backend.
-const SMALL_MAX: usize = 64;
+/// A small datafile counts as tiny below this size. An upload of a photo makes a datafile that is not tiny.
+const TINY_BYTES: u64 = 1 << 20;
+/// Tiny datafiles are merged once there are this many, because each costs a record and a piece on every backend.
+const TINY_MAX: usize = 64;
+/// Merging pushes bytes a second time, so other small datafiles stay until their records become a burden.
+const SMALL_MAX: usize = 250_000;
 
 /// A committed data datafile.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -179,16 +183,31 @@ fn choose_within(
             }
         }
     }
-    let small = |datafile: &&DatafileUse| datafile.bytes < datafile_bytes / SMALL_PART;
-    if may_merge && datafiles.iter().filter(small).count() >= SMALL_MAX {
+    if may_merge {
         let known: BTreeSet<DatafileId> = chosen.iter().copied().collect();
-        for datafile in worth_merging(datafiles.iter().filter(small).collect()) {
+        for datafile in too_many(datafiles, datafile_bytes) {
             if !known.contains(&datafile.id) && fits(datafile) {
                 chosen.push(datafile.id);
             }
         }
     }
     chosen
+}
+
+/// Returns the small datafiles that are merged because of their number.
+fn too_many(datafiles: &[DatafileUse], datafile_bytes: u64) -> Vec<&DatafileUse> {
+    let is_small = |datafile: &&DatafileUse| datafile.bytes < datafile_bytes / SMALL_PART;
+    let mut small: Vec<_> = datafiles.iter().filter(is_small).collect();
+    if let Some(excess @ TINY_MAX..) = small.len().checked_sub(SMALL_MAX) {
+        small.sort_by_key(|datafile| datafile.bytes);
+        small.truncate(excess);
+    } else {
+        small.retain(|datafile| datafile.bytes < TINY_BYTES);
+    }
+    match small.len() >= TINY_MAX {
+        true => worth_merging(small),
+        false => Vec::new(),
+    }
 }
 
 /// Leaves out each datafile that is larger than all smaller ones together, such as the result of the last merge. A byte
@@ -251,15 +270,24 @@ mod tests {
     #[test]
     fn many_small_datafiles_are_merged() {
         let mut datafiles: Vec<_> = (2..)
-            .take(SMALL_MAX)
+            .take(TINY_MAX)
             .map(|id| datafile(id, 4096, 4096))
             .collect();
         datafiles.push(datafile(1, SIZE, SIZE));
         let chosen = choose(&datafiles, SIZE, u64::MAX, Pressure::Writing);
-        assert_eq!(chosen.len(), SMALL_MAX);
+        assert_eq!(chosen.len(), TINY_MAX);
         assert!(!chosen.contains(&DatafileId(1)));
         datafiles.remove(0);
         assert_eq!(choose(&datafiles, SIZE, u64::MAX, Pressure::AtRest), []);
+    }
+
+    #[test]
+    fn datafiles_of_photos_are_merged_only_if_there_are_very_many() {
+        let photo = |id| datafile(id, TINY_BYTES + id, TINY_BYTES + id);
+        let photos: Vec<_> = (1..).take(SMALL_MAX + TINY_MAX).map(photo).collect();
+        assert_eq!(choose(&photos[1..], SIZE, u64::MAX, Pressure::AtRest), []);
+        let smallest = Vec::from_iter((1..).take(TINY_MAX).map(DatafileId));
+        assert_eq!(choose(&photos, SIZE, u64::MAX, Pressure::AtRest), smallest);
     }
 
     /// Each merge copied the result of the merge before, so a trickle of writes was copied hundreds of times.
@@ -276,7 +304,7 @@ mod tests {
             let bytes = merged.map(|datafile| datafile.bytes).sum();
             datafiles.extend((bytes > 0).then(|| datafile(2 * push + 1, bytes, bytes)));
             copied_bytes += bytes;
-            assert!(datafiles.len() <= SMALL_MAX + 4);
+            assert!(datafiles.len() <= TINY_MAX + 4);
         }
         assert!(copied_bytes < 10 * pushes * WRITE_BYTES, "{copied_bytes}");
     }

@@ -36,6 +36,9 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
+/// The greatest datafile of a shared mount that saves memory. Its largest batches have this size too.
+const SAVING_DATAFILE_BYTES: u64 = 16 << 20;
+
 /// The maximum time that a new follower waits for its first read of the tail. The follower reads the rest while it is
 /// mounted.
 const FIRST_LOOK_MAX: Duration = Duration::from_secs(5);
@@ -108,8 +111,12 @@ impl SessionPlan<'_> {
         if let Start::After(suspended) = self.start {
             session.adopt(suspended, lease.is_some())?;
         }
-        if self.sharing.is_some() {
+        if let Some(sharing) = self.sharing {
             session.fetcher.set_shared();
+            if sharing.saves_memory {
+                let limit = &session.local().datafile_bytes_max;
+                limit.store(SAVING_DATAFILE_BYTES, std::sync::atomic::Ordering::Relaxed);
+            }
             session.follow_rolled_back_key(&view.volume)?;
         }
         if let Some(lease) = &lease {
