@@ -12,19 +12,23 @@ const KEPT_BYTES: i32 = 64 << 20;
 /// Size from which an allocation has its own pages, which are returned to the kernel when it is freed.
 #[cfg(target_env = "gnu")]
 const OWN_PAGES_BYTES: i32 = 16 << 20;
+/// The same for an S3 gateway. Pieces stay below it.
+#[cfg(target_env = "gnu")]
+const GATEWAY_OWN_PAGES_BYTES: i32 = 3 << 19;
 
 /// Configures the allocator. Must be called before a second thread exists. The settings affect only speed and
 /// the use of memory.
 #[cfg(target_env = "gnu")]
 pub(crate) fn tune(command: &QsfsCommand) {
     // Each arena keeps free memory, and can grow to the peak of the whole process. A gateway has the highest peak.
-    let arenas = match command {
-        QsfsCommand::S3(_) => 1,
-        _ => 2,
+    // It also fills many batches at once, which would leave holes in the arena as they grow.
+    let (arenas, own_pages_bytes, kept_bytes) = match command {
+        QsfsCommand::S3(_) => (1, GATEWAY_OWN_PAGES_BYTES, KEPT_BYTES / 2),
+        _ => (2, OWN_PAGES_BYTES, KEPT_BYTES),
     };
     for (option, value) in [
-        (libc::M_TRIM_THRESHOLD, KEPT_BYTES),
-        (libc::M_MMAP_THRESHOLD, OWN_PAGES_BYTES),
+        (libc::M_TRIM_THRESHOLD, kept_bytes),
+        (libc::M_MMAP_THRESHOLD, own_pages_bytes),
         (libc::M_ARENA_MAX, arenas),
     ] {
         #[expect(unsafe_code, reason = "mallopt has no safe wrapper")]

@@ -1,129 +1,157 @@
-//! Decides what a request may do, after s3s has verified its signature and before any operation runs.
+//! Decides what a request may do, after its signature is verified and before any operation runs.
 
-use crate::error::{from_volume, not_offered};
 use crate::guard;
-use crate::metadata::header;
-use crate::service::OperationName;
-use crate::store::ObjectStore;
+use crate::key::ObjectPath;
+use crate::metadata::StoredObject;
+use crate::protocol::bucket_policy::{BucketPolicy, PublicAction};
+use crate::request::VerifiedRequest;
+use crate::store::{ObjectPlace, ObjectStore, no_such_key};
 use async_trait::async_trait;
-use http::Method;
-use qsfs_fs::namespace::Ino;
-use qsfs_shared::internal::{Subject, VolumeCalls};
-use qsfs_volume::access_keys::AccessKey;
+use qsfs_fs::namespace::{Attributes, Ino};
 use s3s::access::{S3Access, S3AccessContext};
-use s3s::auth::{S3Auth, SecretKey};
-use s3s::{S3Result, s3_error};
+use s3s::{S3Error, S3Result, s3_error};
 
-/// An attribute of a bucket's directory. Only root can set such attributes through a mount.
+/// Attributes of a bucket's directory. Only root can set such attributes through a mount.
 pub(crate) const PUBLIC_XATTR: &str = "trusted.qsfs.s3.public";
-/// What anybody may do in a public bucket.
-const PUBLIC_OPERATIONS: [&str; 6] = [
-    "GetObject",
-    "HeadObject",
-    "HeadBucket",
-    "GetBucketLocation",
-    "ListObjects",
-    "ListObjectsV2",
-];
+pub(crate) const POLICY_XATTR: &str = "trusted.qsfs.s3.policy";
+/// An attribute of an object with the ACL `public-read`; see [`ObjectPlace::public_mark`].
+pub(crate) const PUBLIC_OBJECT_XATTR: &str = "trusted.qsfs.s3.public-at";
 
-impl ObjectStore {
-    async fn access_key(&self, id: &str) -> S3Result<AccessKey> {
-        let key = self
-            .mount
-            .look_at(Some(Subject::File(Ino::ROOT)), |filesystem| {
-                AccessKey::find(filesystem, id)
-            })
-            .await;
-        key.map_err(from_volume)?.ok_or_else(|| {
-            s3_error!(
-                InvalidAccessKeyId,
-                "The volume has no such access key; see `qsfs s3 key list`."
-            )
-        })
+impl VerifiedRequest {
+    pub(crate) fn opens(&self, bucket: &str) -> bool {
+        self.key.as_ref().is_some_and(|key| key.opens(bucket))
     }
 
-    pub(crate) async fn is_public(&self, bucket: &str) -> S3Result<bool> {
-        match self.directory(Ino::ROOT, bucket.as_bytes()).await? {
-            Some(bucket) => Ok(self.xattr(bucket.ino, PUBLIC_XATTR).await? == Some(true)),
-            None => Ok(false),
-        }
+    /// Whether the access key allows this request, whatever is public.
+    pub(crate) fn has_right(&self) -> bool {
+        self.key
+            .as_ref()
+            .is_some_and(|key| self.is_read() || !key.read_only)
+            && self
+                .target
+                .path
+                .get_bucket_name()
+                .is_none_or(|bucket| self.opens(bucket))
     }
 
-    async fn check_rights(
-        &self,
-        request: &S3AccessContext<'_>,
-        key: Option<&AccessKey>,
-    ) -> S3Result {
-        let bucket = request.s3_path().get_bucket_name();
-        if let Some(key) = key.filter(|key| bucket.is_none_or(|bucket| key.opens(bucket))) {
-            return match key.read_only && ![Method::GET, Method::HEAD].contains(request.method()) {
-                true => Err(s3_error!(AccessDenied, "The access key is read-only.")),
-                false => Ok(()),
-            };
-        }
-        match bucket {
-            Some(bucket)
-                if PUBLIC_OPERATIONS.contains(&request.s3_op().name())
-                    && self.is_public(bucket).await? =>
-            {
-                Ok(())
-            }
-            _ if key.is_some() => Err(s3_error!(
-                AccessDenied,
-                "The access key does not open this bucket."
-            )),
-            _ => Err(s3_error!(
+    fn denial(&self, bucket: Option<&str>) -> S3Error {
+        match (&self.key, bucket) {
+            (None, _) => s3_error!(
                 AccessDenied,
                 "The request needs an access key; see `qsfs s3 key create`."
-            )),
-        }
-    }
-
-    /// Objects have no ACLs, so a request may only ask for the one that its bucket gives them anyway.
-    async fn check_object_acl(&self, request: &S3AccessContext<'_>) -> S3Result {
-        let (Some((bucket, _)), Some(acl)) = (
-            request.s3_path().as_object(),
-            header(request.headers(), "x-amz-acl"),
-        ) else {
-            return Ok(());
-        };
-        match (acl, self.is_public(bucket).await?) {
-            ("bucket-owner-full-control" | "bucket-owner-read", _)
-            | ("private", false)
-            | ("public-read", true) => Ok(()),
-            _ => Err(not_offered(
-                "ACLs of single objects: a bucket is private or public as a whole",
-            )),
+            ),
+            (_, Some(bucket)) if !self.opens(bucket) => {
+                s3_error!(
+                    AccessDenied,
+                    "The access key does not open the bucket {}.",
+                    bucket
+                )
+            }
+            _ => s3_error!(AccessDenied, "The access key is read-only."),
         }
     }
 }
 
-#[async_trait]
-impl S3Auth for ObjectStore {
-    async fn get_secret_key(&self, id: &str) -> S3Result<SecretKey> {
-        Ok(self.access_key(id).await?.secret.into())
+impl ObjectStore {
+    /// Whether the bucket has the ACL `public-read`.
+    pub(crate) async fn is_public(&self, bucket: Ino) -> S3Result<bool> {
+        Ok(self.xattr(bucket, PUBLIC_XATTR).await? == Some(true))
+    }
+
+    /// Whether the object has the ACL `public-read`.
+    pub(crate) async fn is_public_object(
+        &self,
+        place: &ObjectPlace,
+        object: &StoredObject,
+    ) -> S3Result<bool> {
+        Ok(self.xattr(object.file.ino, PUBLIC_OBJECT_XATTR).await? == Some(place.public_mark()))
+    }
+
+    /// A policy names its bucket, so it allows nothing once a mount has renamed the directory.
+    pub(crate) async fn policy(
+        &self,
+        (name, bucket): (&str, &Attributes),
+    ) -> S3Result<Option<BucketPolicy>> {
+        let text: Option<String> = self.xattr(bucket.ino, POLICY_XATTR).await?;
+        Ok(text.map(|text| BucketPolicy::parse(name, &text).unwrap_or_default()))
+    }
+
+    async fn allows_everybody(
+        &self,
+        bucket: (&str, &Attributes),
+        action: PublicAction,
+        key: &str,
+    ) -> S3Result<bool> {
+        Ok(self.is_public(bucket.1.ino).await?
+            || self
+                .policy(bucket)
+                .await?
+                .is_some_and(|policy| policy.allows(action, key)))
+    }
+
+    /// Returns a bucket and one of its objects, if the request may read that object. As at AWS, only those who may
+    /// list a bucket learn that an object is missing.
+    pub(crate) async fn readable_object(
+        &self,
+        request: &VerifiedRequest,
+        name: &str,
+        key: &str,
+    ) -> S3Result<(Attributes, StoredObject)> {
+        if request.opens(name) {
+            return self
+                .object(name, key)
+                .await
+                .map(|(place, object)| (place.root, object));
+        }
+        let denial = || request.denial(Some(name));
+        let root = self
+            .directory(Ino::ROOT, name.as_bytes())
+            .await?
+            .ok_or_else(denial)?;
+        let allows = |action, key| self.allows_everybody((name, &root), action, key);
+        if let Ok(place) = ObjectPath::parse(key).map(|path| ObjectPlace { root, path })
+            && let Some(object) = self.find(&place).await?
+        {
+            return match self.is_public_object(&place, &object).await?
+                || allows(PublicAction::GetObject, key).await?
+            {
+                true => Ok((root, object)),
+                false => Err(denial()),
+            };
+        }
+        match allows(PublicAction::ListBucket, "").await? {
+            true => Err(no_such_key()),
+            false => Err(denial()),
+        }
+    }
+
+    async fn is_public_operation(&self, name: Option<&str>, operation: &str) -> S3Result<bool> {
+        let (name, action) = match (name, operation) {
+            // These get their object from `readable_object`.
+            (_, "GetObject" | "HeadObject") => return Ok(true),
+            (Some(name), "HeadBucket" | "ListObjects" | "ListObjectsV2") => {
+                (name, PublicAction::ListBucket)
+            }
+            (Some(name), "GetBucketLocation") => (name, PublicAction::GetBucketLocation),
+            _ => return Ok(false),
+        };
+        match self.directory(Ino::ROOT, name.as_bytes()).await? {
+            Some(bucket) => self.allows_everybody((name, &bucket), action, "").await,
+            None => Ok(false),
+        }
     }
 }
 
 #[async_trait]
 impl S3Access for ObjectStore {
-    async fn check(&self, request: &mut S3AccessContext<'_>) -> S3Result {
-        let operation = request.s3_op().name().to_owned();
-        if let Some(name) = request.extensions_mut().get::<OperationName>() {
-            name.0.get_or_init(|| operation);
+    async fn check(&self, context: &mut S3AccessContext<'_>) -> S3Result {
+        let operation = context.s3_op().name().to_owned();
+        let request = VerifiedRequest::of(context.extensions_mut());
+        let operation = request.operation.get_or_init(|| operation);
+        let bucket = request.target.path.get_bucket_name();
+        if !request.has_right() && !self.is_public_operation(bucket, operation).await? {
+            return Err(request.denial(bucket));
         }
-        let key = match request.credentials() {
-            Some(credentials) => Some(self.access_key(&credentials.access_key).await?),
-            None => None,
-        };
-        self.check_rights(request, key.as_ref()).await?;
-        guard::check_offered(request)?;
-        guard::check_xml_length(request)?;
-        self.check_object_acl(request).await?;
-        // The list of buckets and the source of a copy need the key too.
-        if let Some(key) = key {
-            request.extensions_mut().insert(key);
-        }
-        Ok(())
+        guard::check_offered(request, operation)
     }
 }

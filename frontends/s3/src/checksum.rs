@@ -1,7 +1,7 @@
 //! The checksums that clients send with an upload, and get back with a download.
 
 use crate::error::not_offered;
-use crate::metadata::header;
+use crate::protocol::headers::header;
 use crc_fast::CrcAlgorithm;
 use data_encoding::BASE64;
 use http::HeaderMap;

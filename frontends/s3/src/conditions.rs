@@ -1,8 +1,9 @@
 //! The conditions of a request, in the order of RFC 9110, section 13.2.2. There is no I/O here.
 
-use crate::metadata::{ObjectMetadata, header};
+use crate::metadata::ObjectMetadata;
+use crate::protocol::headers::{header, parse_date};
 use http::HeaderMap;
-use s3s::dto::{Timestamp, TimestampFormat};
+use s3s::dto::Timestamp;
 use s3s::{S3Error, S3Result, s3_error};
 
 #[derive(Debug, Default, PartialEq)]
@@ -21,10 +22,6 @@ fn failed() -> S3Error {
         PreconditionFailed,
         "The object does not meet a condition of the request."
     )
-}
-
-fn parse_date(text: &str) -> Option<Timestamp> {
-    Timestamp::parse(TimestampFormat::HttpDate, text).ok()
 }
 
 /// Whether a list of ETags has this one. A weak ETag in the list does not count.

@@ -1,6 +1,6 @@
 //! The rules that allow web pages of other origins to use a bucket. There is no I/O here.
 
-use crate::metadata::header;
+use crate::protocol::headers::header;
 use http::{HeaderMap, HeaderName, Method};
 use s3s::dto::CORSRule;
 use s3s::{S3Result, s3_error};

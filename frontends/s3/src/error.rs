@@ -48,7 +48,8 @@ pub(crate) fn from_volume(error: SharedError) -> S3Error {
         }
         libc::EPERM => s3_error!(
             AccessDenied,
-            "The file or its directory is immutable or append-only; see lsattr."
+            "The file or its directory is immutable or append-only, or the key is a directory with an owner, \
+             permissions or a quota of its own. Change or remove it through a mount."
         ),
         libc::EROFS => s3_error!(
             ServiceUnavailable,

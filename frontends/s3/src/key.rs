@@ -1,17 +1,10 @@
-//! The key of an object as a path, and the encodings of URLs.
+//! The key of an object as a path.
 
-use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 use qsfs_fs::filesystem::NAME_BYTES_MAX;
 use s3s::{S3Result, s3_error};
 
 /// The greatest length of a key, as at AWS.
 pub(crate) const KEY_BYTES_MAX: usize = 1024;
-const ENCODED: &AsciiSet = &NON_ALPHANUMERIC
-    .remove(b'-')
-    .remove(b'_')
-    .remove(b'.')
-    .remove(b'~')
-    .remove(b'/');
 
 /// A path below a bucket. Joining the names with slashes gives the key again.
 #[derive(Debug, Clone)]
@@ -52,27 +45,6 @@ impl ObjectPath {
     }
 }
 
-pub(crate) fn url_encode(key: &str) -> String {
-    utf8_percent_encode(key, ENCODED).to_string()
-}
-
-/// Returns the decoded names and values of a query.
-pub(crate) fn parse_query(query: Option<&str>) -> Vec<(String, String)> {
-    let decode = |text: &str| {
-        percent_decode_str(&text.replace('+', " "))
-            .decode_utf8_lossy()
-            .into_owned()
-    };
-    let pairs = query
-        .unwrap_or_default()
-        .split('&')
-        .filter(|pair| !pair.is_empty());
-    let pairs = pairs.map(|pair| pair.split_once('=').unwrap_or((pair, "")));
-    pairs
-        .map(|(name, value)| (decode(name), decode(value)))
-        .collect()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -87,12 +59,6 @@ mod tests {
                 prop_assert_eq!(joined, key.as_bytes());
                 prop_assert!(path.names.iter().all(|name| !b"..".starts_with(name) && !name.contains(&0)));
             }
-        }
-
-        #[test]
-        fn a_query_gives_back_what_was_encoded(name in ".+", value in ".*") {
-            let query = format!("{}={}", url_encode(&name), url_encode(&value));
-            prop_assert_eq!(parse_query(Some(&query)), [(name, value)]);
         }
     }
 }

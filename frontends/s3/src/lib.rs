@@ -1,7 +1,7 @@
 //! The S3 gateway: serves the top directories of a volume as buckets, and the files in them as objects.
 //!
 //! ```text
-//! server -> service (guard, CORS) -> s3s (signature, XML) -> access -> api -> store -> VolumeCalls
+//! server -> service -> request or form (signature) -> s3s (routing, XML) -> access -> api -> store -> VolumeCalls
 //! ```
 //!
 //! A gateway is one of the shared mounts of its volume, and has no state of its own. Objects, uploads, settings and
@@ -11,16 +11,22 @@
 //! [`Gateway`] is the entry point. `docs/internals/s3.md` explains the mapping.
 
 mod access;
+mod allowance;
 mod api;
 mod checksum;
 mod conditions;
+mod connections;
 mod cors;
 mod error;
+mod form;
 mod guard;
 mod interim;
 mod key;
+mod lifecycle;
 mod listing;
 mod metadata;
+mod protocol;
+mod request;
 mod request_body;
 mod server;
 mod service;

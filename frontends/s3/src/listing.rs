@@ -6,6 +6,7 @@
 
 use crate::key::KEY_BYTES_MAX;
 use crate::metadata::StoredObject;
+use crate::protocol::xml;
 use qsfs_fs::filesystem::{FileSystem, FsError};
 use qsfs_fs::namespace::{Ino, Namespace, NamespaceEntry};
 use std::collections::VecDeque;
@@ -14,16 +15,23 @@ use std::collections::VecDeque;
 const READ_NAMES_MIN: usize = 8;
 const READ_NAMES_MAX: usize = 256;
 
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct ListQuery<'a> {
     pub(crate) prefix: &'a str,
     /// Empty if keys are not grouped.
     pub(crate) delimiter: &'a str,
     /// Only keys and common prefixes after this text are listed.
     pub(crate) after: &'a str,
+    /// Whether the keys go into XML without an encoding.
+    pub(crate) is_plain_xml: bool,
 }
 
 impl ListQuery<'_> {
+    /// No request could name a longer key, and one character that XML lacks would break the whole page.
+    pub(crate) fn can_show(&self, key: &str) -> bool {
+        key.len() <= KEY_BYTES_MAX && (!self.is_plain_xml || key.chars().all(xml::is_allowed))
+    }
+
     /// Returns the common prefix under which this key is listed, if there is one.
     pub(crate) fn common_prefix<'k>(&self, key: &'k str) -> Option<&'k str> {
         let rest = key
@@ -132,8 +140,7 @@ pub(crate) fn list(
         let key = str::from_utf8(&name)
             .ok()
             .map(|name| [&directory.key, name].concat());
-        // No request could name this file.
-        let Some(key) = key.filter(|key| key.len() <= KEY_BYTES_MAX) else {
+        let Some(key) = key.filter(|key| query.can_show(key)) else {
             continue;
         };
         let is_directory = key.ends_with('/');
@@ -149,10 +156,12 @@ pub(crate) fn list(
             first = query.next_after(prefix);
             listed.push((prefix.to_owned(), None));
             continue;
-        } else if let Some(file) = namespace.attributes(ino)? {
-            listed.extend(
-                StoredObject::read(filesystem, file)?.map(|object| (key.clone(), Some(object))),
-            );
+        } else if let Some(file) = namespace.attributes(ino)?
+            && let Some(mut object) = StoredObject::read(filesystem, file)?
+        {
+            // These can be large, and no list shows them.
+            (object.metadata.headers, object.metadata.upload) = Default::default();
+            listed.push((key.clone(), Some(object)));
         }
         if is_directory {
             open.push(SortedDirectory::seek(namespace, ino, key, &first)?);
@@ -167,11 +176,12 @@ mod tests {
 
     use super::*;
     use crate::key::ObjectPath;
-    use crate::metadata::{OBJECT_XATTR, ObjectMetadata, xattr};
+    use crate::metadata::{ObjectMetadata, xattr};
     use proptest::collection::vec;
     use proptest::prelude::*;
     use qsfs_fs::filesystem::testing::{MemoryStore, at, replayed, scratch};
     use qsfs_fs::filesystem::{ExpectedFile, FileSystemOptions, PathContents, PathTarget, PutPath};
+    use qsfs_fs::internal::OBJECT_XATTR;
     use std::collections::BTreeSet;
     use std::sync::Arc;
 
@@ -216,7 +226,7 @@ mod tests {
             let filesystem = FileSystem::new(namespace, store, FileSystemOptions::default(), at(0)).unwrap();
             let keys: Vec<_> = keys.into_iter().filter(|key| put(&filesystem, key)).collect();
             for (prefix, delimiter, after, count) in &queries {
-                let query = ListQuery { prefix, delimiter, after };
+                let query = ListQuery { prefix, delimiter, after, is_plain_xml: true };
                 let matching = keys.iter().filter(|key| key.starts_with(prefix));
                 let sorted: BTreeSet<_> = matching.map(|key| query.common_prefix(key).unwrap_or(key)).collect();
                 let expected: Vec<_> = sorted.into_iter().filter(|key| *key > query.after).take(*count).collect();

@@ -1,9 +1,11 @@
 //! What S3 knows of an object besides its bytes. It is stored as JSON in extended attributes of the file.
 
 use crate::checksum::ObjectChecksum;
-use crate::key::parse_query;
+use crate::protocol::headers::header;
+use crate::protocol::url::Query;
 use http::HeaderMap;
 use qsfs_fs::filesystem::{FileSystem, FsError};
+use qsfs_fs::internal::{OBJECT_XATTR, SETTER_XATTR};
 use qsfs_fs::namespace::{Attributes, Ino, Time};
 use s3s::dto::{ETag, Timestamp};
 use s3s::{S3Result, s3_error};
@@ -12,7 +14,6 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::time::{Duration, UNIX_EPOCH};
 
-pub(crate) const OBJECT_XATTR: &str = "user.qsfs.s3.object";
 pub(crate) const TAGS_XATTR: &str = "user.qsfs.s3.tags";
 
 /// The standard headers that are stored with an object.
@@ -52,6 +53,17 @@ pub(crate) struct ObjectMetadata {
     pub(crate) checksum: Option<ObjectChecksum>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) upload: Option<CompletedUpload>,
+    /// Whether the directories that were made for the object are marked. Version 0.7.0 has marked none.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) marked: bool,
+}
+
+/// What an object has besides its bytes and its metadata, and can change by itself.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub(crate) struct ObjectSettings {
+    pub(crate) tags: TextMap,
+    #[serde(default)]
+    pub(crate) is_public: bool,
 }
 
 /// The multipart upload from which an object was made.
@@ -77,56 +89,88 @@ impl CompletedUpload {
 pub(crate) struct StoredObject {
     pub(crate) file: Attributes,
     pub(crate) metadata: ObjectMetadata,
+    /// Whether a gateway has put the object, and its bytes have not changed since.
+    pub(crate) is_as_put: bool,
 }
 
 impl StoredObject {
     /// Returns `None` if this inode is no object. A directory is an object if it was put as one, or if it is empty.
     pub(crate) fn read(filesystem: &FileSystem, file: Attributes) -> Result<Option<Self>, FsError> {
-        let stored: Option<ObjectMetadata> = read_xattr(filesystem, file.ino, OBJECT_XATTR)?;
-        let plain = |size, etag| ObjectMetadata {
-            size,
-            mtime: file.mtime,
-            etag,
-            ..ObjectMetadata::default()
+        let is_file = match file.kind() {
+            libc::S_IFREG => true,
+            libc::S_IFDIR => false,
+            _ => return Ok(None),
         };
-        let metadata = match (file.kind(), stored) {
-            (libc::S_IFREG, Some(stored))
-                if (stored.size, stored.mtime) == (file.size, file.mtime) =>
-            {
-                stored
-            }
-            // Clients take an ETag with a dash for that of a multipart upload, and do not compare it with an MD5.
-            (libc::S_IFREG, _) => plain(file.size, version_tag(&file, 0..file.size) + "-1"),
-            (libc::S_IFDIR, Some(stored)) if stored.size == 0 => stored,
-            (libc::S_IFDIR, _)
-                if filesystem
+        let stored: Option<ObjectMetadata> = read_xattr(filesystem, file.ino, OBJECT_XATTR)?;
+        let stored = stored.filter(|stored| match is_file {
+            true => (stored.size, stored.mtime) == (file.size, file.mtime),
+            false => stored.size == 0,
+        });
+        let setter: Option<u32> = match stored {
+            Some(_) => read_xattr(filesystem, file.ino, SETTER_XATTR)?,
+            None if is_file
+                || filesystem
                     .namespace()
                     .entries_by_name(file.ino, b"", 1)?
                     .is_empty() =>
             {
-                plain(0, EMPTY_ETAG.to_owned())
+                None
             }
-            _ => return Ok(None),
+            None => return Ok(None),
         };
-        Ok(Some(Self { file, metadata }))
+        let is_as_put =
+            setter.is_none() && stored.as_ref().is_some_and(ObjectMetadata::is_well_formed);
+        let metadata = match stored {
+            Some(stored) if is_as_put => stored,
+            // Root's copy of an object keeps its headers. Nothing shows that it has the same bytes.
+            stored => ObjectMetadata {
+                size: if is_file { file.size } else { 0 },
+                mtime: file.mtime,
+                // Clients take an ETag with a dash for that of a multipart upload, and do not compare it with an MD5.
+                etag: if is_file {
+                    version_tag(&file, 0..file.size) + "-1"
+                } else {
+                    EMPTY_ETAG.to_owned()
+                },
+                headers: stored
+                    .filter(|_| setter == Some(0))
+                    .unwrap_or_default()
+                    .headers,
+                ..ObjectMetadata::default()
+            },
+        };
+        Ok(Some(Self {
+            file,
+            metadata,
+            is_as_put,
+        }))
     }
 }
 
-/// Returns a text that looks like an MD5, and identifies this range of this version of a file.
+/// Returns a text that looks like an MD5, and identifies this range of this version of a file. Programs can set the
+/// mtime back, but not the ctime.
 pub(crate) fn version_tag(file: &Attributes, range: std::ops::Range<u64>) -> String {
-    let Time { seconds, nanos } = file.mtime;
+    let times =
+        [file.mtime, file.ctime].map(|time| [time.seconds.cast_unsigned(), time.nanos.into()]);
     let numbers = [
-        file.ino.0,
-        file.size,
-        seconds.cast_unsigned(),
-        nanos.into(),
-        range.start,
-        range.end,
+        [file.ino.0, file.size],
+        times[0],
+        times[1],
+        [range.start, range.end],
     ];
-    blake3::hash(numbers.map(u64::to_le_bytes).as_flattened()).to_hex()[..32].to_owned()
+    let bytes = numbers.map(|pair| pair.map(u64::to_le_bytes));
+    blake3::hash(bytes.as_flattened().as_flattened()).to_hex()[..32].to_owned()
 }
 
 impl ObjectMetadata {
+    /// Version 0.7.0 has not recorded who set the attribute, and s3s puts an ETag into XML as it is.
+    fn is_well_formed(&self) -> bool {
+        let (hash, parts) = self.etag.split_once('-').unwrap_or((&self.etag, "1"));
+        hash.len() == EMPTY_ETAG.len()
+            && hash.bytes().all(|byte| byte.is_ascii_hexdigit())
+            && parts.parse::<u16>().is_ok()
+    }
+
     pub(crate) fn e_tag(&self) -> ETag {
         ETag::Strong(self.etag.clone())
     }
@@ -159,12 +203,10 @@ pub(crate) fn xattr(name: &str, value: &impl Serialize) -> (Vec<u8>, Vec<u8>) {
     )
 }
 
-pub(crate) fn header<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
-    str::from_utf8(headers.get(name)?.as_bytes()).ok()
-}
-
 pub(crate) fn is_stored_header(name: &str) -> bool {
-    CONTENT_HEADERS.contains(&name) || name == ENCRYPTION_HEADER || name.starts_with(USER_PREFIX)
+    CONTENT_HEADERS.contains(&name)
+        || name == "x-amz-website-redirect-location"
+        || name.starts_with(USER_PREFIX)
 }
 
 /// Returns the headers of a request that are stored with its object.
@@ -175,6 +217,7 @@ pub(crate) fn stored_headers(headers: &HeaderMap) -> S3Result<TextMap> {
         .filter(|name| is_stored_header(name));
     let mut stored: TextMap = names
         .filter_map(|name| Some((name.to_owned(), header(headers, name)?.to_owned())))
+        .filter(|(name, value)| !value.is_empty() || name.starts_with(USER_PREFIX))
         .collect();
     // `aws-chunked` describes the request, not the object.
     if let Some((name, encodings)) = stored.remove_entry("content-encoding") {
@@ -219,7 +262,7 @@ pub(crate) fn checked_tags(pairs: Vec<(String, String)>, count_max: usize) -> S3
 /// Returns the tags that a request gives its new object.
 pub(crate) fn request_tags(headers: &HeaderMap) -> S3Result<TextMap> {
     checked_tags(
-        parse_query(header(headers, "x-amz-tagging")),
+        Query::parse(header(headers, "x-amz-tagging")).0,
         OBJECT_TAGS_MAX,
     )
 }

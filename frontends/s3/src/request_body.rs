@@ -1,186 +1,257 @@
-//! Limits the time and the memory that the body of a request can take.
-//!
-//! s3s holds each chunk of an `aws-chunked` body in memory, and some SDKs send a whole object as one chunk. So chunks
-//! without a signature are split here, and the size of signed chunks is limited.
+//! Reads the body of a request, and verifies its length, its signatures and its checksums.
 
-use crate::metadata::header;
+use crate::checksum::{ChecksumKind, ObjectChecksum, RunningChecksum};
+use crate::error::custom;
+use crate::metadata::ObjectMetadata;
+use crate::protocol::chunks::ChunkDecoder;
+use crate::protocol::headers::header;
+use crate::protocol::signature::ChunkSignatures;
+use aws_lc_rs::digest::{Context, SHA256};
 use bytes::Bytes;
-use futures::{TryStreamExt, stream};
-use http::HeaderMap;
-use http_body::{Body as _, Frame};
-use http_body_util::StreamBody;
+use data_encoding::{BASE64, HEXLOWER, HEXLOWER_PERMISSIVE};
+use futures::stream::{self, BoxStream};
+use futures::{StreamExt, TryStreamExt};
+use http::{HeaderMap, StatusCode};
+use http_body::Body as _;
+use http_body_util::BodyExt;
 use hyper::body::Incoming;
-use s3s::{Body, StdError};
+use s3s::crypto::{Checksum, Md5};
+use s3s::{S3Result, s3_error};
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 /// A connection ends if the client neither sends nor takes a byte for this long.
 pub(crate) const SILENCE_MAX: Duration = Duration::from_secs(120);
-/// SDKs sign chunks of 64 KiB to 1 MiB.
-const SIGNED_CHUNK_BYTES_MAX: usize = 16 << 20;
-/// The limit on the line with the size and the signature of a chunk.
-const LINE_BYTES_MAX: usize = 256;
-const LINE_END: Bytes = Bytes::from_static(b"\r\n");
 
-#[derive(Debug, thiserror::Error)]
-enum BodyError {
-    #[error("the client has sent nothing for {SILENCE_MAX:?}")]
-    Silent,
-    #[error("the size of a chunk is not valid")]
-    Malformed,
-    #[error("a signed chunk can have at most {SIGNED_CHUNK_BYTES_MAX} bytes")]
-    ChunkTooLarge,
+pub(crate) type Packets = BoxStream<'static, S3Result<Bytes>>;
+
+enum BodyEncoding {
+    Plain,
+    /// With the hash so far, and the one that was signed.
+    Hashed(Context, Vec<u8>),
+    /// With the rest of the last packet.
+    Chunked(Box<ChunkDecoder>, Bytes),
 }
 
-/// The position within a body.
-enum ChunkSplitter {
-    /// Before a chunk, with its line so far.
-    Line(Vec<u8>),
-    Data {
-        left: usize,
-        is_signed: bool,
-    },
-    /// After the last chunk, or in a body without chunks.
-    Rest,
+/// A body of which nothing is read yet.
+pub(crate) struct RequestBody {
+    packets: Packets,
+    encoding: BodyEncoding,
+    /// The lengths that the data may have.
+    pub(crate) lengths: RangeInclusive<u64>,
 }
 
-impl ChunkSplitter {
-    /// Returns what s3s gets for the next bytes of the body.
-    fn split(&mut self, mut input: Bytes) -> Result<Vec<Bytes>, BodyError> {
-        let mut output = Vec::new();
-        while !input.is_empty() {
-            match self {
-                Self::Rest => output.push(std::mem::take(&mut input)),
-                Self::Data { left, is_signed } => {
-                    let data = input.split_to(input.len().min(*left));
-                    *left -= data.len();
-                    output.extend((!*is_signed).then(|| format!("{:x}\r\n", data.len()).into()));
-                    output.push(data);
-                    output.extend((!*is_signed || *left == 0).then_some(LINE_END));
-                    if *left == 0 {
-                        *self = Self::Line(Vec::new());
-                    }
-                }
-                Self::Line(line) => {
-                    let end = input.iter().position(|byte| *byte == b'\n');
-                    line.extend(input.split_to(end.map_or(input.len(), |end| end + 1)));
-                    if line.len() > LINE_BYTES_MAX {
-                        return Err(BodyError::Malformed);
-                    }
-                    // The first line end belongs to the chunk before.
-                    if end.is_some() && *line != LINE_END {
-                        *self = Self::after_line(line.trim_ascii_start(), &mut output)?;
-                    }
-                }
-            }
+/// A body, with what is known of its bytes so far.
+pub(crate) struct BodyReader {
+    body: RequestBody,
+    pub(crate) bytes: u64,
+    md5: Md5,
+    checksum: Option<(ChecksumKind, Box<dyn RunningChecksum>)>,
+}
+
+pub(crate) fn packets(body: Incoming) -> Packets {
+    let packets =
+        stream::try_unfold(
+            body.into_data_stream(),
+            async |mut body| match tokio::time::timeout(SILENCE_MAX, body.try_next()).await {
+                Ok(Ok(packet)) => Ok(packet.map(|packet| (packet, body))),
+                Ok(Err(error)) => Err(s3_error!(
+                    IncompleteBody,
+                    "The body of the request cannot be read: {}",
+                    error
+                )),
+                Err(_) => Err(s3_error!(
+                    RequestTimeout,
+                    "The client has sent nothing for {:?}.",
+                    SILENCE_MAX
+                )),
+            },
+        );
+    packets.boxed()
+}
+
+impl RequestBody {
+    pub(crate) fn plain(packets: Packets, lengths: RangeInclusive<u64>) -> Self {
+        Self {
+            packets,
+            encoding: BodyEncoding::Plain,
+            lengths,
         }
-        Ok(output)
     }
 
-    fn after_line(line: &[u8], output: &mut Vec<Bytes>) -> Result<Self, BodyError> {
-        let text = str::from_utf8(line)
-            .map_err(|_| BodyError::Malformed)?
-            .trim_end();
-        let (size, signature) = text.split_at(text.find(';').unwrap_or(text.len()));
-        let left = usize::from_str_radix(size, 16).map_err(|_| BodyError::Malformed)?;
-        let is_signed = !signature.is_empty();
-        if is_signed && left > SIGNED_CHUNK_BYTES_MAX {
-            return Err(BodyError::ChunkTooLarge);
-        }
-        output.extend((is_signed || left == 0).then(|| format!("{left:x}{signature}\r\n").into()));
-        Ok(if left == 0 {
-            Self::Rest
-        } else {
-            Self::Data { left, is_signed }
+    pub(crate) fn new(
+        body: Incoming,
+        headers: &HeaderMap,
+        signatures: Option<ChunkSignatures>,
+    ) -> S3Result<Self> {
+        let chunked = |signatures| {
+            BodyEncoding::Chunked(Box::new(ChunkDecoder::new(signatures)), Bytes::new())
+        };
+        let encoding = match header(headers, "x-amz-content-sha256").unwrap_or("UNSIGNED-PAYLOAD") {
+            "UNSIGNED-PAYLOAD" => BodyEncoding::Plain,
+            "STREAMING-UNSIGNED-PAYLOAD-TRAILER" => chunked(None),
+            "STREAMING-AWS4-HMAC-SHA256-PAYLOAD" | "STREAMING-AWS4-HMAC-SHA256-PAYLOAD-TRAILER"
+                if signatures.is_some() =>
+            {
+                chunked(signatures)
+            }
+            text if let Ok(hash) = HEXLOWER_PERMISSIVE.decode(text.as_bytes()) => {
+                BodyEncoding::Hashed(Context::new(&SHA256), hash)
+            }
+            _ => {
+                return Err(s3_error!(
+                    InvalidArgument,
+                    "The value of x-amz-content-sha256 is not known."
+                ));
+            }
+        };
+        let length = match encoding {
+            BodyEncoding::Chunked(..) => {
+                header(headers, "x-amz-decoded-content-length").and_then(|text| text.parse().ok())
+            }
+            _ => body.size_hint().exact(),
+        };
+        Ok(Self {
+            packets: packets(body),
+            encoding,
+            lengths: length.map_or(0..=u64::MAX, |length| length..=length),
         })
     }
-}
 
-pub(crate) fn limited(body: Incoming, headers: &HeaderMap) -> Body {
-    if body.is_end_stream() {
-        return Body::empty();
-    }
-    let is_chunked =
-        header(headers, "x-amz-content-sha256").is_some_and(|kind| kind.starts_with("STREAMING-"));
-    let splitter = if is_chunked {
-        ChunkSplitter::Line(Vec::new())
-    } else {
-        ChunkSplitter::Rest
-    };
-    let frames = stream::try_unfold(
-        (Body::from(body), splitter),
-        async |(mut body, mut splitter)| {
-            let next = tokio::time::timeout(SILENCE_MAX, body.try_next()).await;
-            let Some(data) = next.map_err(|_| BodyError::Silent)?? else {
-                return Ok::<_, StdError>(None);
-            };
-            let frames = splitter
-                .split(data)?
-                .into_iter()
-                .map(|data| Ok::<_, StdError>(Frame::data(data)));
-            Ok(Some((stream::iter(frames), (body, splitter))))
-        },
-    );
-    Body::http_body_unsync(StreamBody::new(frames.try_flatten()))
-}
-
-#[cfg(test)]
-mod tests {
-    #![expect(clippy::unwrap_used, reason = "tests")]
-
-    use super::*;
-    use proptest::collection::vec;
-    use proptest::prelude::*;
-
-    const END: &str = "0\r\nx-amz-checksum-crc32:AAAAAA==\r\n\r\n";
-
-    fn split(body: &str, packet_bytes: usize) -> Result<String, BodyError> {
-        let mut splitter = ChunkSplitter::Line(Vec::new());
-        let packets = body
-            .as_bytes()
-            .chunks(packet_bytes)
-            .map(Bytes::copy_from_slice);
-        let output: Vec<_> = packets
-            .map(|packet| splitter.split(packet))
-            .collect::<Result<_, _>>()?;
-        Ok(String::from_utf8(output.concat().concat()).unwrap())
+    /// Begins to read the body, and to compute a checksum of this kind.
+    pub(crate) fn reader(self, kind: Option<ChecksumKind>) -> BodyReader {
+        BodyReader {
+            body: self,
+            bytes: 0,
+            md5: Md5::new(),
+            checksum: kind.map(|kind| (kind, kind.begin())),
+        }
     }
 
-    fn encode(chunks: &[String], signature: &str) -> String {
-        let chunks = chunks
-            .iter()
-            .map(|chunk| format!("{:x}{signature}\r\n{chunk}\r\n", chunk.len()));
-        chunks.chain([END.to_owned()]).collect()
-    }
-
-    #[test]
-    fn a_huge_signed_chunk_is_refused_before_its_data() {
-        assert!(matches!(
-            split("1000001;chunk-signature=ab\r\n", 9),
-            Err(BodyError::ChunkTooLarge)
-        ));
-    }
-
-    proptest! {
-        #[test]
-        fn only_unsigned_chunks_are_split(chunks in vec("[a0;\r\n]{1,40}", 0..5), packet_bytes in 1..30_usize) {
-            let signed = encode(&chunks, ";chunk-signature=ab");
-            prop_assert_eq!(&split(&signed, packet_bytes).unwrap(), &signed);
-            let output = split(&encode(&chunks, ""), packet_bytes).unwrap();
-            let mut rest = output.as_str();
-            let mut data = String::new();
-            while rest != END {
-                let (size, chunk) = rest.split_once("\r\n").unwrap();
-                let size = usize::from_str_radix(size, 16).unwrap();
-                prop_assert!(size <= packet_bytes);
-                data += &chunk[..size];
-                rest = chunk[size..].strip_prefix("\r\n").unwrap();
+    async fn next(&mut self) -> S3Result<Option<Bytes>> {
+        loop {
+            if let BodyEncoding::Chunked(decoder, rest) = &mut self.encoding
+                && let Some(data) = decoder.decode(rest)?
+            {
+                return Ok(Some(data));
             }
-            prop_assert_eq!(data, chunks.concat());
+            let Some(packet) = self.packets.try_next().await? else {
+                return Ok(None);
+            };
+            match &mut self.encoding {
+                BodyEncoding::Plain => return Ok(Some(packet)),
+                BodyEncoding::Hashed(hash, _) => {
+                    hash.update(&packet);
+                    return Ok(Some(packet));
+                }
+                BodyEncoding::Chunked(_, rest) => *rest = packet,
+            }
         }
+    }
 
-        #[test]
-        fn a_malformed_body_is_refused_however_it_arrives(body in "([0-2f;x]{0,3}\r?\n){0,9}", bytes in 1..9_usize) {
-            prop_assert_eq!(split(&body, bytes).is_ok(), split(&body, 100).is_ok());
+    /// Returns the trailers.
+    fn finish(self) -> S3Result<HeaderMap> {
+        match self.encoding {
+            BodyEncoding::Plain => Ok(HeaderMap::new()),
+            BodyEncoding::Hashed(hash, signed) => match hash.finish().as_ref() == signed {
+                true => Ok(HeaderMap::new()),
+                false => Err(custom(
+                    StatusCode::BAD_REQUEST,
+                    "XAmzContentSHA256Mismatch",
+                    "The body does not have the signed SHA-256.",
+                )),
+            },
+            BodyEncoding::Chunked(mut decoder, _) => decoder.finish(),
         }
+    }
+}
+
+impl BodyReader {
+    /// Returns the next bytes. They must have no effect until [`Self::verify`] has succeeded.
+    pub(crate) async fn next(&mut self) -> S3Result<Option<Bytes>> {
+        let chunk = self.body.next().await?;
+        let data = chunk.as_deref().unwrap_or_default();
+        self.bytes += data.len() as u64;
+        let (least, most) = self.body.lengths.clone().into_inner();
+        if self.bytes > most {
+            return Err(s3_error!(
+                EntityTooLarge,
+                "The data can have at most {} bytes.",
+                most
+            ));
+        }
+        if chunk.is_none() && self.bytes < least {
+            return Err(s3_error!(
+                EntityTooSmall,
+                "The data must have at least {} bytes.",
+                least
+            ));
+        }
+        self.md5.update(data);
+        if let Some((_, running)) = &mut self.checksum {
+            running.add(data);
+        }
+        Ok(chunk)
+    }
+
+    /// Reads all bytes, which are expected to be this many.
+    pub(crate) async fn collect(&mut self, bytes: usize) -> S3Result<Vec<u8>> {
+        let mut data = Vec::with_capacity(bytes);
+        while let Some(chunk) = self.next().await? {
+            data.extend_from_slice(&chunk);
+        }
+        Ok(data)
+    }
+
+    /// Must be called after the last byte. Returns the size, the ETag and the checksum.
+    pub(crate) fn verify(self, headers: &HeaderMap) -> S3Result<ObjectMetadata> {
+        let trailers = self.body.finish()?;
+        crate::guard::check_headers(&trailers)?;
+        let md5 = self.md5.finalize();
+        match headers
+            .get("content-md5")
+            .map(|value| BASE64.decode(value.as_bytes()))
+        {
+            None => {}
+            Some(Ok(sent)) if sent == md5 => {}
+            Some(Ok(sent)) if sent.len() == md5.len() => {
+                return Err(s3_error!(
+                    BadDigest,
+                    "The Content-MD5 of the request does not match the data."
+                ));
+            }
+            Some(_) => {
+                return Err(s3_error!(
+                    InvalidDigest,
+                    "Content-MD5 must be 16 bytes in base64."
+                ));
+            }
+        }
+        let checksum = self.checksum.map(|(kind, running)| ObjectChecksum {
+            kind,
+            value: running.into_base64(),
+        });
+        if let Some(checksum) = &checksum {
+            checksum.verify(headers)?;
+            if !checksum.verify(&trailers)? && headers.contains_key("x-amz-trailer") {
+                return Err(s3_error!(
+                    IncompleteBody,
+                    "The announced trailer with the checksum is missing."
+                ));
+            }
+        }
+        let kind = checksum.as_ref().map(|checksum| checksum.kind);
+        if ChecksumKind::of_request(&trailers)?.is_some_and(|sent| Some(sent) != kind) {
+            return Err(s3_error!(
+                InvalidRequest,
+                "A checksum in a trailer must be announced by x-amz-trailer."
+            ));
+        }
+        Ok(ObjectMetadata {
+            size: self.bytes,
+            etag: HEXLOWER.encode(&md5),
+            checksum,
+            ..ObjectMetadata::default()
+        })
     }
 }

@@ -1,6 +1,7 @@
 //! Accepts the connections of S3 clients.
 
-use crate::interim::InterimTimer;
+use crate::connections::{Connection, IdleConnections};
+use crate::interim::{InterimTimer, interims_max};
 use crate::request_body::SILENCE_MAX;
 use crate::service::HttpService;
 use crate::store::ObjectStore;
@@ -21,12 +22,10 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-/// The limit on open connections. Further ones get the error `SlowDown`, or are closed if they use TLS.
+/// The limit on open connections. A further one replaces the connection that has been idle for longest.
 pub const CONNECTIONS_MAX: usize = 1024;
-const SLOW_DOWN: &[u8] = b"HTTP/1.1 503 Service Unavailable\r\nConnection: close\r\n\r\n\
-    <Error><Code>SlowDown</Code><Message>The gateway has too many connections.</Message></Error>";
 /// The limit on the buffer of a connection in each direction.
-const BUFFER_BYTES: usize = 128 << 10;
+const BUFFER_BYTES: usize = 64 << 10;
 /// The time for a TLS handshake, and for the head of the next request.
 const HEAD_WAIT_MAX: Duration = Duration::from_secs(60);
 /// For how long the rest of a refused upload is read, so that its client gets the error instead of a reset.
@@ -92,7 +91,12 @@ impl Gateway {
         let listener = TcpListener::from_std(listener)?;
         let store = ObjectStore::new(mount);
         let server = Arc::new(HttpServer {
-            service: HttpService::new(store.clone(), &options.domains),
+            service: HttpService::new(
+                store.clone(),
+                &options.domains,
+                options.certificate.is_some(),
+            ),
+            idle: Arc::default(),
             certificate: options.certificate,
             stopping: gateway.stopping.clone(),
             connections: gateway.connections.clone(),
@@ -100,7 +104,8 @@ impl Gateway {
         let serving = async move {
             tokio::join!(
                 server.accept(listener),
-                store.sweep_uploads(options.abort_uploads_after)
+                store.sweep_uploads(options.abort_uploads_after),
+                store.expire_objects()
             )
         };
         runtime.spawn(gateway.stopping.clone().run_until_cancelled_owned(serving));
@@ -132,6 +137,7 @@ impl Drop for Gateway {
 
 struct HttpServer {
     service: HttpService,
+    idle: Arc<IdleConnections>,
     certificate: Option<CertificateFiles>,
     stopping: CancellationToken,
     connections: TaskTracker,
@@ -141,20 +147,19 @@ impl HttpServer {
     async fn accept(self: Arc<Self>, listener: TcpListener) {
         loop {
             match listener.accept().await {
-                Ok((stream, _)) if self.connections.len() < CONNECTIONS_MAX => {
-                    let server = Arc::clone(&self);
+                Ok((stream, _)) => {
+                    if self.connections.len() >= CONNECTIONS_MAX && !self.idle.close_oldest() {
+                        continue;
+                    }
+                    let (server, connection) = (Arc::clone(&self), self.idle.add());
                     self.connections.spawn(async move {
-                        if let Err(error) = server.serve(stream).await {
+                        let serving = server.serve(stream, &connection);
+                        if let Some(Err(error)) =
+                            connection.closing.run_until_cancelled(serving).await
+                        {
                             tracing::debug!(%error, "the connection of an S3 client has failed");
                         }
                     });
-                }
-                Ok((stream, _)) => {
-                    qsfs_metrics::s3_responses("503", 1);
-                    if self.certificate.is_none() {
-                        // The client may be gone already.
-                        let _ = socket2::SockRef::from(&stream).send(SLOW_DOWN);
-                    }
                 }
                 Err(error) => {
                     tracing::warn!(%error, "cannot accept the connection of an S3 client");
@@ -164,7 +169,7 @@ impl HttpServer {
         }
     }
 
-    async fn serve(&self, stream: TcpStream) -> Result<(), StdError> {
+    async fn serve(&self, stream: TcpStream, connection: &Arc<Connection>) -> Result<(), StdError> {
         stream.set_nodelay(true)?;
         socket2::SockRef::from(&stream).set_tcp_user_timeout(Some(SILENCE_MAX))?;
         let mut stream: Box<dyn ByteStream> = match &self.certificate {
@@ -173,7 +178,7 @@ impl HttpServer {
             }
             None => Box::new(stream),
         };
-        self.answer_requests(&mut stream).await?;
+        self.answer_requests(&mut stream, connection).await?;
         let lingering = async {
             stream.shutdown().await?;
             tokio::io::copy(&mut stream, &mut tokio::io::sink()).await
@@ -184,16 +189,16 @@ impl HttpServer {
         Ok(())
     }
 
-    async fn answer_requests(&self, stream: &mut Box<dyn ByteStream>) -> hyper::Result<()> {
+    async fn answer_requests(
+        &self,
+        stream: &mut Box<dyn ByteStream>,
+        connection: &Arc<Connection>,
+    ) -> hyper::Result<()> {
         let interim = &InterimTimer::default();
         let service = service_fn(|request: http::Request<_>| async move {
-            let expects_continue = request.headers().contains_key(http::header::EXPECT);
-            let answer = std::pin::pin!(self.service.answer(request));
-            Ok::<_, Infallible>(if expects_continue {
-                interim.during(answer).await
-            } else {
-                answer.await
-            })
+            let interims = interims_max(request.headers());
+            let answer = Box::pin(self.service.answer(request, connection));
+            Ok::<_, Infallible>(interim.during(answer, interims).await)
         });
         let connection = http1::Builder::new()
             .timer(TokioTimer::new())

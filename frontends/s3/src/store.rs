@@ -1,30 +1,36 @@
 //! Finds, stores and removes objects through the calls of a volume. A gateway has those of a shared mount.
 
 pub(crate) mod contents;
+mod expiry;
+mod quota;
 mod receive;
 #[cfg(test)]
 mod tests;
 pub(crate) mod uploads;
 
+use crate::access::PUBLIC_OBJECT_XATTR;
 use crate::conditions::Conditions;
 use crate::error::from_volume;
 use crate::key::ObjectPath;
 use crate::listing::{self, ListQuery};
 use crate::metadata::{
-    OBJECT_XATTR, ObjectMetadata, StoredObject, TAGS_XATTR, TextMap, read_xattr, xattr,
+    ObjectMetadata, ObjectSettings, StoredObject, TAGS_XATTR, TextMap, read_xattr, xattr,
 };
 use contents::NewContents;
+use parking_lot::Mutex;
 use qsfs_fs::filesystem::{
     Caller, ExpectedFile, PathContents, PathTarget, PutPath, RemovePath, XATTR_VALUE_BYTES_MAX,
 };
+use qsfs_fs::internal::{OBJECT_XATTR, UMASK_XATTR};
 use qsfs_fs::namespace::{Attributes, Ino, Time, XattrMode};
 use qsfs_shared::internal::{Subject, VolumeCalls};
 use qsfs_shared::{Change, SharedError, SharedMount};
 use s3s::{S3Error, S3Result, s3_error};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use std::collections::HashMap;
 use std::sync::Arc;
-use tokio::sync::Semaphore;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::block_in_place;
 
 pub(crate) const UMASK: u32 = 0o022;
@@ -32,14 +38,18 @@ pub(crate) const UMASK: u32 = 0o022;
 pub(crate) const CHANGES_AT_ONCE: usize = 32;
 /// How often a conditional change is tried while others change its object.
 const ATTEMPTS_MAX: usize = 4;
-/// The limit on the small objects that are collected in memory. Further ones are written like large objects.
-const COLLECTED_BYTES_MAX: usize = 32 << 20;
+/// The limit on the memory that makes requests quicker: for whole small objects, and for large reads and writes.
+const ROOM_BYTES: usize = 32 << 20;
+/// The number of names of the root directory that are in memory at once.
+const ROOT_NAMES_AT_ONCE: usize = 1000;
 
 #[derive(Clone)]
 pub(crate) struct ObjectStore<V = Arc<SharedMount>> {
     pub(crate) mount: V,
-    /// One permit for each byte that may still be collected.
+    /// One permit for each free byte of [`ROOM_BYTES`].
     room: Arc<Semaphore>,
+    /// For each bucket that has a quota and uploads.
+    counted_uploads: Arc<Mutex<HashMap<Ino, quota::CountedUploads>>>,
 }
 
 /// The place of an object or of a part, which may not exist.
@@ -50,6 +60,16 @@ pub(crate) struct ObjectPlace {
 }
 
 impl ObjectPlace {
+    /// Returns the value that makes an object public here. It holds nowhere else to which a mount may move the file.
+    pub(crate) fn public_mark(&self) -> String {
+        let place = [
+            &self.root.ino.0.to_le_bytes(),
+            &self.path.names.join(&b'/')[..],
+        ]
+        .concat();
+        blake3::hash(&place).to_hex()[..32].to_owned()
+    }
+
     fn target(&self, expected: ExpectedFile) -> PathTarget {
         PathTarget {
             root: self.root.ino,
@@ -89,8 +109,15 @@ impl<V: VolumeCalls> ObjectStore<V> {
     pub(crate) fn new(mount: V) -> Self {
         Self {
             mount,
-            room: Arc::new(Semaphore::new(COLLECTED_BYTES_MAX)),
+            room: Arc::new(Semaphore::new(ROOM_BYTES)),
+            counted_uploads: Arc::default(),
         }
+    }
+
+    /// Returns room for a large read or write, if half of all room is left to small objects, which gain more from it.
+    fn spare_room(&self, bytes: u32) -> Option<OwnedSemaphorePermit> {
+        let is_plenty = self.room.available_permits() > ROOM_BYTES / 2;
+        is_plenty.then(|| Arc::clone(&self.room).try_acquire_many_owned(bytes).ok())?
     }
 
     /// Makes a change, and waits until it is durable.
@@ -119,6 +146,36 @@ impl<V: VolumeCalls> ObjectStore<V> {
         self.directory(Ino::ROOT, name.as_bytes())
             .await?
             .ok_or_else(no_such_bucket)
+    }
+
+    /// Returns all buckets in the order of their names.
+    pub(crate) async fn buckets(&self) -> S3Result<Vec<(String, Attributes)>> {
+        let listing = self
+            .mount
+            .look_at(Some(Subject::Listing(Ino::ROOT)), |filesystem| {
+                let namespace = filesystem.namespace();
+                let (mut buckets, mut first) = (Vec::new(), Vec::new());
+                block_in_place(|| {
+                    loop {
+                        let entries =
+                            namespace.entries_by_name(Ino::ROOT, &first, ROOT_NAMES_AT_ONCE)?;
+                        let Some(last) = entries.last() else {
+                            return Ok(buckets);
+                        };
+                        first = [&last.name[..], &[0]].concat();
+                        for entry in entries
+                            .into_iter()
+                            .filter(|entry| entry.kind == libc::S_IFDIR)
+                        {
+                            let name = String::from_utf8(entry.name)
+                                .ok()
+                                .filter(|name| crate::is_bucket_name(name));
+                            buckets.extend(name.zip(namespace.attributes(entry.ino)?));
+                        }
+                    }
+                })
+            });
+        listing.await.map_err(from_volume)
     }
 
     /// Returns the place for a new object, and refuses a key that cannot be stored.
@@ -190,12 +247,16 @@ impl<V: VolumeCalls> ObjectStore<V> {
         Ok(self.look_at(place).await?.1)
     }
 
-    pub(crate) async fn object(&self, bucket: &str, key: &str) -> S3Result<StoredObject> {
+    pub(crate) async fn object(
+        &self,
+        bucket: &str,
+        key: &str,
+    ) -> S3Result<(ObjectPlace, StoredObject)> {
         let root = self.bucket(bucket).await?;
         let path = ObjectPath::parse(key).map_err(|_| no_such_key())?;
-        self.find(&ObjectPlace { root, path })
-            .await?
-            .ok_or_else(no_such_key)
+        let place = ObjectPlace { root, path };
+        let object = self.find(&place).await?.ok_or_else(no_such_key)?;
+        Ok((place, object))
     }
 
     /// See [`listing::list`].
@@ -237,7 +298,7 @@ impl<V: VolumeCalls> ObjectStore<V> {
         place: &ObjectPlace,
         contents: &NewContents<V>,
         metadata: &mut ObjectMetadata,
-        tags: &TextMap,
+        ObjectSettings { tags, is_public }: &ObjectSettings,
         conditions: &Conditions,
     ) -> S3Result {
         let contents = match place.path.is_directory {
@@ -250,11 +311,13 @@ impl<V: VolumeCalls> ObjectStore<V> {
                 ));
             }
         };
-        metadata.mtime = Time::now();
+        (metadata.mtime, metadata.marked) = (Time::now(), true);
         let mut xattrs = vec![xattr(OBJECT_XATTR, metadata)];
-        // A directory is not replaced, so its former tags must be overwritten.
-        xattrs
-            .extend((!tags.is_empty() || place.path.is_directory).then(|| xattr(TAGS_XATTR, tags)));
+        // A directory is not replaced, so its former settings must be overwritten.
+        let is_kept = place.path.is_directory;
+        xattrs.extend((!tags.is_empty() || is_kept).then(|| xattr(TAGS_XATTR, tags)));
+        let mark = is_public.then(|| place.public_mark());
+        xattrs.extend((*is_public || is_kept).then(|| xattr(PUBLIC_OBJECT_XATTR, &mark)));
         for _ in 0..ATTEMPTS_MAX {
             let put = PutPath {
                 target: place.target(self.check(place, conditions).await?),
@@ -286,8 +349,12 @@ impl<V: VolumeCalls> ObjectStore<V> {
         };
         let place = ObjectPlace { root: bucket, path };
         // A missing key takes no round trip, so a batch that has timed out on a slow link gets further when repeated.
-        if self.find(&place).await?.is_none() {
-            return Ok(());
+        match self.find(&place).await? {
+            None => return Ok(()),
+            Some(object) if object.is_as_put && !object.metadata.marked => {
+                self.mark_directories(&place).await?
+            }
+            Some(_) => {}
         }
         for _ in 0..ATTEMPTS_MAX {
             let expected = match self.check(&place, conditions).await {
@@ -313,6 +380,26 @@ impl<V: VolumeCalls> ObjectStore<V> {
             }
         }
         Err(keeps_changing())
+    }
+
+    /// Lets the directories of an object of version 0.7.0 go with their last object, as they did then.
+    async fn mark_directories(&self, place: &ObjectPlace) -> S3Result {
+        let mut parent = place.root.ino;
+        for name in &place.path.names[..place.path.names.len() - 1] {
+            let Some(directory) = self.directory(parent, name).await? else {
+                break;
+            };
+            if directory.flags == 0
+                && self
+                    .xattr::<u32>(directory.ino, UMASK_XATTR)
+                    .await?
+                    .is_none()
+            {
+                self.set_xattr(&directory, UMASK_XATTR, &UMASK).await?;
+            }
+            parent = directory.ino;
+        }
+        Ok(())
     }
 
     pub(crate) async fn xattr<T: DeserializeOwned>(

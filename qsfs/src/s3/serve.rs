@@ -199,6 +199,7 @@ pub(super) async fn run(arguments: ServeArguments, cluster: Option<&Path>) -> an
     let shutdown = crate::shutdown_signals::stop_on_signals(closing.abort.clone())?;
     let mut sharing = SharedOptions::default();
     sharing.leader_async = arguments.durability == GatewayDurability::Local;
+    sharing.saves_memory = true;
     let opening = SharedVolume::open_with(options, sharing, async |mount| {
         Gateway::start(mount, listener, gateway_options)
             .map_err(|error| MountError::Task(error.to_string()))

@@ -117,6 +117,22 @@ def send_signed(method, path, body=b"", headers=None, key=OWNER):
     return send(method, path, body, sign(method, path, body, headers, key))
 
 
+def sign_chunks(path: str, chunks: list[bytes]) -> tuple[dict[str, str], bytes]:
+    """Returns the headers and the body of a PUT in which each chunk is signed."""
+    request = AWSRequest("PUT", ENDPOINT + path, {"x-amz-decoded-content-length": str(sum(map(len, chunks)))})
+    signer = S3SigV4Auth(Credentials(OWNER["id"], OWNER["secret"]), "s3", "us-east-1")
+    signer.payload = lambda _: "STREAMING-AWS4-HMAC-SHA256-PAYLOAD"
+    signer.add_auth(request)
+    signature = request.headers["Authorization"].rpartition("=")[2]
+    body = b""
+    for chunk in [*chunks, b""]:
+        lines = ["AWS4-HMAC-SHA256-PAYLOAD", request.context["timestamp"], signer.credential_scope(request), signature]
+        hashes = [hashlib.sha256(data).hexdigest() for data in [b"", chunk]]
+        signature = signer.signature("\n".join(lines + hashes), request)
+        body += f"{len(chunk):x};chunk-signature={signature}\r\n".encode() + chunk + b"\r\n"
+    return dict(request.headers), body
+
+
 def upload_parts(upload, bodies, **options):
     """Uploads parts with numbers from 1, and returns the list that completes the upload."""
     parts = []

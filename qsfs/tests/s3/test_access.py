@@ -8,7 +8,7 @@ from unittest import mock
 
 from botocore import UNSIGNED
 from botocore.exceptions import ClientError
-from gateway import MOUNT, OWNER, BucketTest, client, qsfs, s3, send, send_signed, sign, upload_parts
+from gateway import MIB, MOUNT, OWNER, BucketTest, client, qsfs, s3, send, send_signed, sign, sign_chunks, upload_parts
 
 
 def key_command(verb, *arguments):
@@ -29,16 +29,12 @@ def an_hour_ago():
 
 
 class Signatures(BucketTest):
-    def test_only_a_valid_signature_of_version_4_is_accepted(self):
-        for code, caller in [
-            ("SignatureDoesNotMatch", client(OWNER | {"secret": "wrong"})),
-            ("InvalidAccessKeyId", client(OWNER | {"id": "UNKNOWN"})),
-            ("InvalidRequest", client(signature_version="s3")),
-        ]:
-            with self.subTest(code), self.refused(code):
-                caller.list_objects(Bucket=self.bucket)
-        url = client(signature_version="s3").generate_presigned_url("put_object", self.at("a"))
-        self.assertEqual(send("PUT", url).code, "InvalidRequest")
+    def test_only_a_valid_signature_is_accepted(self):
+        for version in ["s3", "s3v4"]:
+            client(signature_version=version, region_name="RegionOne").list_objects(Bucket=self.bucket)
+            for code, wrong in [("SignatureDoesNotMatch", {"secret": "wrong"}), ("InvalidAccessKeyId", {"id": "NONE"})]:
+                with self.subTest(code, version=version), self.refused(code):
+                    client(OWNER | wrong, signature_version=version).list_objects(Bucket=self.bucket)
         path = f"/{self.bucket}/a"
         with an_hour_ago():
             self.assertEqual(send_signed("PUT", path).code, "RequestTimeTooSkewed")
@@ -57,6 +53,34 @@ class Signatures(BucketTest):
             with an_hour_ago():
                 url = s3.generate_presigned_url("get_object", self.at(key), ExpiresIn=lifetime_s)
             self.assertEqual(send("GET", url).code, code)
+
+    def test_a_presigned_url_of_version_2_covers_its_headers(self) -> None:
+        old = client(signature_version="s3")
+        signed = {"ContentType": "a/b", "Metadata": {"k": "v"}}
+        url = old.generate_presigned_url("put_object", self.at("a b+é") | signed)
+        typed = {"Content-Type": "a/b"}
+        for target, headers in [
+            (url, {"Content-Type": "text/html"}),
+            (url, typed | {"x-amz-acl": "public-read"}),
+            (url + "&X-Amz-Acl=public-read", typed),
+            (url + "&tagging", typed),
+        ]:
+            self.assertEqual(send("PUT", target, b"other", headers).code, "SignatureDoesNotMatch", (target, headers))
+        self.assertEqual(send("PUT", url, b"sent", typed).status, 200)
+        for lifetime_s, body in [(60, b"sent"), (-1, b"Request has expired")]:
+            url = old.generate_presigned_url("get_object", self.at("a b+é"), ExpiresIn=lifetime_s)
+            self.assertIn(body, send("GET", url).body)
+        self.assertEqual(self.head("a b+é")["Metadata"], {"k": "v"})
+
+    def test_signed_chunks_are_verified(self) -> None:
+        chunks = [os.urandom(20 * MIB), b"end"]
+        path = f"/{self.bucket}/a"
+        headers, body = sign_chunks(path, chunks)
+        self.assertEqual(send("PUT", path, body.replace(b"\r\nend", b"\r\nEND"), headers).code, "SignatureDoesNotMatch")
+        self.assertEqual(send("PUT", path, body[:-86], headers).code, "IncompleteBody")
+        self.assertEqual(self.keys(), [])
+        self.assertEqual(send("PUT", path, body, headers).status, 200)
+        self.assert_holds("a", b"".join(chunks))
 
     def test_an_unsigned_header_is_refused(self):
         self.put("private")
@@ -106,6 +130,9 @@ class Permissions(BucketTest):
             "put_bucket_acl": {"ACL": "public-read"},
             "put_bucket_cors": {"CORSConfiguration": {"CORSRules": [rule]}},
             "delete_bucket_cors": {},
+            "put_object_acl": {"Key": "a", "ACL": "public-read"},
+            "put_bucket_policy": {"Policy": "{}"},
+            "delete_bucket_lifecycle": {},
             "create_bucket": {},
             "delete_bucket": {},
         }

@@ -2,8 +2,7 @@
 
 import os
 
-from gateway import MIB, BucketTest, complete, qsfs, s3, send, send_signed, upload_parts
-from urllib3 import encode_multipart_formdata
+from gateway import MIB, BucketTest, complete, qsfs, s3, send_signed, upload_parts
 
 
 class Keys(BucketTest):
@@ -84,22 +83,32 @@ class Limits(BucketTest):
             self.put("b", data)
         with self.subTest("copy"), self.refused("QuotaExceeded"):
             self.copy("a", "b")
+        with self.subTest("directories"), self.refused("QuotaExceeded"):
+            self.put("d/i/r/e/c/t/o/r/y", data[:MIB] + b"x")
         upload = self.start_upload("b")
-        with self.subTest("multipart"), self.refused("QuotaExceeded"):
-            complete(upload, upload_parts(upload, [data]))
-        self.assertEqual(self.keys(), ["a"])
+        with self.subTest("part"), self.refused("QuotaExceeded"):
+            upload_parts(upload, [data])
+        self.assertEqual(os.listdir(self.directory), ["a"])
         s3.delete_object(**self.at("a"))
-        complete(upload, upload_parts(upload, [data]))
+        parts = upload_parts(upload, [data])
+        with self.subTest("part beside a part"), self.refused("QuotaExceeded"):
+            upload_parts(self.start_upload("c"), [data])
+        with self.subTest("object beside a part"), self.refused("QuotaExceeded"):
+            self.put("c", data)
+        with self.subTest("a new bucket would lack the quota"), self.refused("AccessDenied"):
+            s3.delete_bucket(Bucket=self.bucket)
+        complete(upload, parts)
         self.assert_holds("b", data)
 
 
 class MissingFeatures(BucketTest):
     def test_settings_of_buckets_are_not_implemented(self):
-        expiry = {"Status": "Enabled", "Filter": {"Prefix": ""}, "Expiration": {"Days": 1}}
+        move = {"Status": "Enabled", "Filter": {}, "Transitions": [{"Days": 30, "StorageClass": "GLACIER"}]}
+        kms = {"Rules": [{"ApplyServerSideEncryptionByDefault": {"SSEAlgorithm": "aws:kms"}}]}
         for operation, arguments in {
             "put_bucket_versioning": {"VersioningConfiguration": {"Status": "Enabled"}},
-            "put_bucket_lifecycle_configuration": {"LifecycleConfiguration": {"Rules": [expiry]}},
-            "put_bucket_policy": {"Policy": "{}"},
+            "put_bucket_lifecycle_configuration": {"LifecycleConfiguration": {"Rules": [move]}},
+            "put_bucket_encryption": {"ServerSideEncryptionConfiguration": kms},
             "put_bucket_acl": {"ACL": "public-read-write"},
             "put_object_lock_configuration": {"ObjectLockConfiguration": {"ObjectLockEnabled": "Enabled"}},
             "create_bucket": {"Bucket": f"{self.bucket}-locked", "ObjectLockEnabledForBucket": True},
@@ -110,7 +119,7 @@ class MissingFeatures(BucketTest):
     def test_options_of_objects_are_not_ignored(self):
         self.put("a")
         for options in [
-            {"ACL": "public-read"},
+            {"ACL": "public-read-write"},
             {"GrantRead": "id=somebody"},
             {"ServerSideEncryption": "aws:kms"},
             {"SSECustomerAlgorithm": "AES256", "SSECustomerKey": "k" * 32},
@@ -134,8 +143,24 @@ class MissingFeatures(BucketTest):
                 self.assertEqual(send_signed(method, f"/{self.bucket}/a?{query}").code, "NotImplemented")
         self.assert_holds("a", b"data")
 
-    def test_forms_are_not_implemented(self):
-        form = s3.generate_presigned_post(self.bucket, "a")
-        body, content_type = encode_multipart_formdata(form["fields"] | {"file": ("a", b"data")})
-        self.assertEqual(send("POST", form["url"], body, {"Content-Type": content_type}).code, "NotImplemented")
+    def test_a_protection_is_refused_in_a_query_too(self) -> None:
+        for query in ["X-Amz-Object-Lock-Mode=COMPLIANCE", "x-amz-server-side-encryption=aws%3Akms"]:
+            self.assertEqual(send_signed("PUT", f"/{self.bucket}/a?{query}").code, "NotImplemented", query)
         self.assertEqual(self.keys(), [])
+
+    def test_settings_that_were_never_made_are_answered_as_at_aws(self) -> None:
+        for operation, code in {
+            "get_bucket_policy": "NoSuchBucketPolicy",
+            "get_bucket_lifecycle_configuration": "NoSuchLifecycleConfiguration",
+            "get_bucket_website": "NoSuchWebsiteConfiguration",
+            "get_bucket_replication": "ReplicationConfigurationNotFoundError",
+            "get_bucket_ownership_controls": "OwnershipControlsNotFoundError",
+            "get_public_access_block": "NoSuchPublicAccessBlockConfiguration",
+            "get_object_lock_configuration": "ObjectLockConfigurationNotFoundError",
+        }.items():
+            with self.subTest(operation), self.refused(code):
+                getattr(s3, operation)(Bucket=self.bucket)
+        for operation in ["get_bucket_versioning", "get_bucket_logging", "get_bucket_notification_configuration"]:
+            self.assertEqual(list(getattr(s3, operation)(Bucket=self.bucket)), ["ResponseMetadata"])
+        self.assertIn("AES256", str(s3.get_bucket_encryption(Bucket=self.bucket)))
+        self.assertEqual(s3.get_bucket_request_payment(Bucket=self.bucket)["Payer"], "BucketOwner")

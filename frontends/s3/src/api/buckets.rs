@@ -1,7 +1,7 @@
 //! Lists, creates and deletes buckets.
 
-use super::settings::is_public_acl;
-use super::{S3Answer, answer, done, owner};
+use super::acl::{self, OWNERSHIP_XATTR};
+use super::{S3Answer, answer, done, owner, sent};
 use crate::access::PUBLIC_XATTR;
 use crate::error::from_volume;
 use crate::metadata::{timestamp, xattr};
@@ -9,18 +9,17 @@ use crate::store::{ObjectStore, UMASK, no_such_bucket, owner_of};
 use qsfs_fs::filesystem::{ExpectedFile, PathContents, PathTarget, PutPath};
 use qsfs_fs::namespace::{Ino, Time};
 use qsfs_shared::Change;
-use qsfs_volume::access_keys::AccessKey;
 use s3s::{S3Request, dto, s3_error};
 
 /// The greatest number of buckets on a page, as at AWS.
 const PAGE_BUCKETS_MAX: i32 = 10_000;
+const DEFAULT_REGION: &str = "us-east-1";
 
 pub(super) async fn list_buckets(
     store: &ObjectStore,
     request: S3Request<dto::ListBucketsInput>,
 ) -> S3Answer<dto::ListBucketsOutput> {
-    let input = request.input;
-    let key = request.extensions.get::<AccessKey>();
+    let input = &request.input;
     let count = input
         .max_buckets
         .unwrap_or(PAGE_BUCKETS_MAX)
@@ -28,13 +27,10 @@ pub(super) async fn list_buckets(
         .unsigned_abs() as usize;
     let mut buckets = Vec::<dto::Bucket>::new();
     let mut continuation_token = None;
-    for entry in store.entries(Ino::ROOT).await? {
-        if let Ok(name) = String::from_utf8(entry.name)
-            && crate::is_bucket_name(&name)
-            && key.is_some_and(|key| key.opens(&name))
+    for (name, bucket) in store.buckets().await? {
+        if sent(&request).opens(&name)
             && name.starts_with(input.prefix.as_deref().unwrap_or_default())
             && Some(&name) > input.continuation_token.as_ref()
-            && let Some(bucket) = store.directory(Ino::ROOT, name.as_bytes()).await?
         {
             if let Some(last) = buckets.get(count - 1) {
                 continuation_token.clone_from(&last.name);
@@ -51,7 +47,7 @@ pub(super) async fn list_buckets(
         buckets: Some(buckets),
         continuation_token,
         owner: Some(owner()),
-        prefix: input.prefix,
+        prefix: request.input.prefix,
     })
 }
 
@@ -59,18 +55,16 @@ pub(super) async fn create_bucket(
     store: &ObjectStore,
     request: S3Request<dto::CreateBucketInput>,
 ) -> S3Answer<dto::CreateBucketOutput> {
-    let name = request.input.bucket;
+    let name = &request.input.bucket;
     if name.contains(".-") || name.contains("-.") {
         return Err(s3_error!(
             InvalidBucketName,
             "A bucket must be valid as a host name, with no hyphen beside a dot."
         ));
     }
-    let is_public = request
-        .input
-        .acl
-        .as_ref()
-        .map_or(Ok(false), is_public_acl)?;
+    let (ownership, is_public) = acl::of_new_bucket(sent(&request))?;
+    let mut xattrs = Vec::from_iter(is_public.then(|| xattr(PUBLIC_XATTR, &true)));
+    xattrs.extend(ownership.map(|ownership| xattr(OWNERSHIP_XATTR, &ownership)));
     let put = PutPath {
         target: PathTarget {
             root: Ino::ROOT,
@@ -80,7 +74,7 @@ pub(super) async fn create_bucket(
         contents: PathContents::Directory,
         umask: UMASK,
         mtime: Time::now(),
-        xattrs: Vec::from_iter(is_public.then(|| xattr(PUBLIC_XATTR, &true))),
+        xattrs,
     };
     let root = store.mount.getattr(Ino::ROOT).await.map_err(from_volume)?;
     match store
@@ -89,13 +83,13 @@ pub(super) async fn create_bucket(
     {
         // As in the default region of AWS, creating the same bucket again succeeds.
         Err(error) if error.errno() == libc::ESTALE => {
-            if store.directory(Ino::ROOT, name.as_bytes()).await?.is_none() {
+            let Some(bucket) = store.directory(Ino::ROOT, name.as_bytes()).await? else {
                 return Err(s3_error!(
                     BucketAlreadyExists,
                     "The volume has a file with this name."
                 ));
-            }
-            if store.is_public(&name).await? != is_public {
+            };
+            if store.is_public(bucket.ino).await? != is_public {
                 return Err(s3_error!(
                     BucketAlreadyOwnedByYou,
                     "The bucket exists, and has another ACL."
@@ -114,7 +108,10 @@ pub(super) async fn head_bucket(
     request: S3Request<dto::HeadBucketInput>,
 ) -> S3Answer<dto::HeadBucketOutput> {
     store.bucket(&request.input.bucket).await?;
-    done()
+    answer(dto::HeadBucketOutput {
+        bucket_region: Some(DEFAULT_REGION.to_owned()),
+        ..Default::default()
+    })
 }
 
 pub(super) async fn delete_bucket(
@@ -122,6 +119,13 @@ pub(super) async fn delete_bucket(
     request: S3Request<dto::DeleteBucketInput>,
 ) -> S3Answer<dto::DeleteBucketOutput> {
     let bucket = store.bucket(&request.input.bucket).await?;
+    // The same access key could create the bucket again, without the quota.
+    if store.quota(bucket.ino).await?.is_some() {
+        return Err(s3_error!(
+            AccessDenied,
+            "The bucket has a quota. Remove that first, with `qsfs quota`."
+        ));
+    }
     let rmdir = Change::Rmdir {
         parent: Ino::ROOT,
         name: request.input.bucket.into(),
@@ -148,15 +152,6 @@ pub(super) async fn get_bucket_location(
     store: &ObjectStore,
     request: S3Request<dto::GetBucketLocationInput>,
 ) -> S3Answer<dto::GetBucketLocationOutput> {
-    store.bucket(&request.input.bucket).await?;
-    done()
-}
-
-/// The empty answer says that versioning was never enabled.
-pub(super) async fn get_bucket_versioning(
-    store: &ObjectStore,
-    request: S3Request<dto::GetBucketVersioningInput>,
-) -> S3Answer<dto::GetBucketVersioningOutput> {
     store.bucket(&request.input.bucket).await?;
     done()
 }

@@ -1,23 +1,22 @@
 //! Copies objects and ranges of objects. A copy refers to the bytes of its source.
 
-use super::{S3Answer, answer};
+use super::{S3Answer, acl, answer, sent};
 use crate::checksum::{ChecksumKind, ObjectChecksum, with_checksum};
 use crate::conditions::Conditions;
 use crate::error::not_offered;
 use crate::guard::check_version;
 use crate::metadata::{
-    ObjectMetadata, StoredObject, header, request_tags, stored_headers, version_tag,
+    ENCRYPTION_HEADER, ObjectMetadata, StoredObject, stored_headers, version_tag,
 };
+use crate::request::VerifiedRequest;
 use crate::store::contents::NewContents;
 use crate::store::{ObjectPlace, ObjectStore};
-use http::HeaderMap;
-use qsfs_volume::access_keys::AccessKey;
 use s3s::{S3Request, S3Result, dto, s3_error};
 use std::ops::Range;
 
-async fn find_source<T: Sync>(
+async fn find_source(
     store: &ObjectStore,
-    request: &S3Request<T>,
+    request: &VerifiedRequest,
     source: &dto::CopySource,
 ) -> S3Result<StoredObject> {
     let dto::CopySource::Bucket {
@@ -28,18 +27,8 @@ async fn find_source<T: Sync>(
     else {
         return Err(not_offered("access points"));
     };
-    if !request
-        .extensions
-        .get::<AccessKey>()
-        .is_some_and(|key| key.opens(bucket))
-    {
-        return Err(s3_error!(
-            AccessDenied,
-            "The access key does not open the bucket of the source."
-        ));
-    }
     check_version(version_id.as_deref())?;
-    let object = store.object(bucket, key).await?;
+    let (_, object) = store.readable_object(request, bucket, key).await?;
     Conditions::of_copy_source(&request.headers).check(&object.metadata)?;
     Ok(object)
 }
@@ -64,12 +53,14 @@ async fn share(
         }
         (Some(kind), _) => Some(from.checksum(kind, range).await?),
     };
-    Ok((NewContents::Unnamed(to), checksum))
+    let contents = NewContents::Unnamed(to);
+    store.check_quota(place.root.ino, &contents).await?;
+    Ok((contents, checksum))
 }
 
 /// Whether a directive says that the copy gets the values of the request instead of those of the source.
-fn replaces(headers: &HeaderMap, directive: &str) -> S3Result<bool> {
-    match header(headers, directive) {
+fn replaces(request: &VerifiedRequest, directive: &str) -> S3Result<bool> {
+    match request.header(directive) {
         None | Some("COPY") => Ok(false),
         Some("REPLACE") => Ok(true),
         Some(_) => Err(s3_error!(
@@ -84,25 +75,35 @@ pub(super) async fn copy_object(
     store: &ObjectStore,
     request: S3Request<dto::CopyObjectInput>,
 ) -> S3Answer<dto::CopyObjectOutput> {
-    let S3Request { input, headers, .. } = &request;
+    let (input, request) = (&request.input, sent(&request));
+    let headers = &request.headers;
     let place = store.place(&input.bucket, &input.key).await?;
-    let source = find_source(store, &request, &input.copy_source).await?;
+    let source = find_source(store, request, &input.copy_source).await?;
     let kind = ChecksumKind::of_request(headers)?;
     let mut metadata = source.metadata.clone();
     let is_itself = matches!(&input.copy_source, dto::CopySource::Bucket { bucket, key, .. }
         if **bucket == input.bucket && **key == input.key);
-    if replaces(headers, "x-amz-metadata-directive")? {
+    if replaces(request, "x-amz-metadata-directive")? {
         metadata.headers = stored_headers(headers)?;
-    } else if is_itself && kind.is_none() {
+    } else if is_itself
+        && kind.is_none()
+        && request
+            .header("x-amz-storage-class")
+            .or(request.header(ENCRYPTION_HEADER))
+            .is_none()
+    {
         return Err(s3_error!(
             InvalidRequest,
             "A copy of an object onto itself must replace its metadata."
         ));
     }
-    let tags = match replaces(headers, "x-amz-tagging-directive")? {
-        true => request_tags(headers)?,
-        false => store.tags(source.file.ino).await?,
-    };
+    let mut settings = acl::of_new_object(store, place.root.ino, request).await?;
+    if !replaces(request, "x-amz-tagging-directive")? {
+        // Being public does not show the tags of an object.
+        let is_open = matches!(&input.copy_source, dto::CopySource::Bucket { bucket, .. } if request.opens(bucket));
+        settings.tags = store.tags(source.file.ino).await?;
+        settings.tags.retain(|_, _| is_open);
+    }
     let (contents, checksum) = share(store, &place, &source, 0..metadata.size, kind).await?;
     metadata.checksum = checksum.or(metadata.checksum);
     store
@@ -110,7 +111,7 @@ pub(super) async fn copy_object(
             &place,
             &contents,
             &mut metadata,
-            &tags,
+            &settings,
             &Conditions::of_request(headers),
         )
         .await?;
@@ -133,12 +134,13 @@ pub(super) async fn upload_part_copy(
     store: &ObjectStore,
     request: S3Request<dto::UploadPartCopyInput>,
 ) -> S3Answer<dto::UploadPartCopyOutput> {
-    let input = &request.input;
+    let (input, request) = (&request.input, sent(&request));
+    let target = store.place(&input.bucket, &input.key).await?;
     let (upload, record) = store
         .upload(&input.bucket, &input.key, &input.upload_id)
         .await?;
     let place = upload.part(input.part_number)?;
-    let source = find_source(store, &request, &input.copy_source).await?;
+    let source = find_source(store, request, &input.copy_source).await?;
     let size = source.metadata.size;
     let range = match input.copy_source_range.as_deref().map(dto::Range::parse) {
         None => 0..size,
@@ -161,7 +163,7 @@ pub(super) async fn upload_part_copy(
         }
     };
     let (contents, checksum) =
-        share(store, &place, &source, range.clone(), record.checksum).await?;
+        share(store, &target, &source, range.clone(), record.checksum).await?;
     let mut part = ObjectMetadata {
         size: range.end - range.start,
         etag: version_tag(&source.file, range),

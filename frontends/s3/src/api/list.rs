@@ -2,9 +2,9 @@
 
 use super::{S3Answer, STORAGE_CLASS, answer, owner};
 use crate::checksum::{checksum_type, with_checksum};
-use crate::key::url_encode;
 use crate::listing::ListQuery;
 use crate::metadata::timestamp;
+use crate::protocol::url::url_encode;
 use crate::store::ObjectStore;
 use data_encoding::BASE64URL_NOPAD;
 use s3s::{S3Request, S3Result, dto, s3_error};
@@ -80,6 +80,7 @@ impl KeyRequest {
             prefix: &self.prefix,
             delimiter: &self.delimiter,
             after,
+            is_plain_xml: !self.is_encoded,
         }
     }
 
@@ -285,9 +286,13 @@ pub(super) async fn list_multipart_uploads(
             None => (record.key, Some(upload.id)),
         };
         if key.starts_with(&keys.prefix)
+            && keys.query("").can_show(&key)
             && (key > marker || (key == marker && id_marker.is_some() && id > id_marker))
         {
             sorted.insert((key, id), upload.attributes.btime);
+            if sorted.len() > keys.size.items_to_read() {
+                sorted.pop_last();
+            }
         }
     }
     let mut listed = Vec::from_iter(sorted);

@@ -1,12 +1,10 @@
 //! Begins, continues, completes and aborts multipart uploads.
 
-use super::{S3Answer, answer, done};
+use super::{S3Answer, acl, answer, done, sent};
 use crate::checksum::{ChecksumKind, ObjectChecksum, checksum_field, checksum_type, with_checksum};
 use crate::conditions::Conditions;
-use crate::key::url_encode;
-use crate::metadata::{
-    CompletedUpload, ObjectMetadata, StoredObject, request_tags, stored_headers,
-};
+use crate::metadata::{CompletedUpload, ObjectMetadata, StoredObject, stored_headers};
+use crate::protocol::xml;
 use crate::store::contents::NewContents;
 use crate::store::uploads::{PARTS_MAX, UploadDirectory, UploadRecord};
 use crate::store::{CHANGES_AT_ONCE, ObjectPlace, ObjectStore};
@@ -30,9 +28,10 @@ pub(super) async fn create_multipart_upload(
     store: &ObjectStore,
     request: S3Request<dto::CreateMultipartUploadInput>,
 ) -> S3Answer<dto::CreateMultipartUploadOutput> {
-    let S3Request { input, headers, .. } = request;
+    let (input, request) = (request.input.clone(), sent(&request));
+    let headers = &request.headers;
     let place = store.place(&input.bucket, &input.key).await?;
-    let checksum = ChecksumKind::of_request(&headers)?;
+    let checksum = ChecksumKind::of_request(headers)?;
     let is_composite = match input.checksum_type {
         Some(wanted) => wanted == checksum_type(true),
         None => checksum != Some(ChecksumKind::Crc64Nvme),
@@ -45,8 +44,8 @@ pub(super) async fn create_multipart_upload(
     }
     let record = UploadRecord {
         key: input.key,
-        headers: stored_headers(&headers)?,
-        tags: request_tags(&headers)?,
+        headers: stored_headers(headers)?,
+        settings: acl::of_new_object(store, place.root.ino, request).await?,
         checksum,
         is_composite,
     };
@@ -56,16 +55,15 @@ pub(super) async fn create_multipart_upload(
         key: Some(record.key),
         checksum_algorithm: input.checksum_algorithm,
         checksum_type: checksum.map(|_| checksum_type(is_composite)),
-        server_side_encryption: input.server_side_encryption,
         ..Default::default()
     })
 }
 
 pub(super) async fn upload_part(
     store: &ObjectStore,
-    mut request: S3Request<dto::UploadPartInput>,
+    request: S3Request<dto::UploadPartInput>,
 ) -> S3Answer<dto::UploadPartOutput> {
-    let input = &request.input;
+    let (input, request) = (&request.input, sent(&request));
     let (upload, record) = store
         .upload(&input.bucket, &input.key, &input.upload_id)
         .await?;
@@ -78,9 +76,8 @@ pub(super) async fn upload_part(
             wanted.name()
         ));
     }
-    let (contents, mut part) = store
-        .receive(&place, request.input.body.take(), &request, kind)
-        .await?;
+    let target = store.place(&input.bucket, &input.key).await?;
+    let (contents, mut part) = store.receive(&target, request, kind).await?;
     store.put_part(&place, &contents, &mut part).await?;
     answer(dto::UploadPartOutput {
         e_tag: Some(part.e_tag()),
@@ -149,9 +146,10 @@ async fn complete(
         store.end_upload(upload).await?;
     }
     Ok(dto::CompleteMultipartUploadOutput {
-        location: Some(format!("/{}/{}", input.bucket, url_encode(&input.key))),
+        location: Some(sent(&request).target.url.clone()),
+        // A slow answer is a stream, which is not corrected later.
+        key: Some(xml::with_allowed_characters(&input.key)),
         bucket: Some(request.input.bucket),
-        key: Some(request.input.key),
         e_tag: Some(metadata.e_tag()),
         checksum_type: metadata
             .checksum
@@ -175,16 +173,19 @@ async fn join_parts(
         .clone()
         .and_then(|list| list.parts)
         .unwrap_or_default();
-    let parts = choose_parts(
-        listed,
-        store
-            .parts(upload, 0, PARTS_MAX)
-            .await?
-            .into_iter()
-            .collect(),
-    )?;
+    let mut stored = HashMap::new();
+    for number in listed
+        .iter()
+        .take(PARTS_MAX)
+        .filter_map(|part| part.part_number)
+    {
+        if let Ok(place) = upload.part(number) {
+            stored.extend(store.find(&place).await?.map(|part| (number, part)));
+        }
+    }
+    let parts = choose_parts(listed, stored)?;
     let mut metadata = joined_metadata(&parts, record, request)?;
-    let conditions = Conditions::of_request(&request.headers);
+    let conditions = Conditions::of_request(&sent(request).headers);
     store.check(place, &conditions).await?;
     let joined = store.create_unnamed(place).await?;
     let mut placed = Vec::new();
@@ -207,7 +208,7 @@ async fn join_parts(
             place,
             &NewContents::Unnamed(joined),
             &mut metadata,
-            &record.tags,
+            &record.settings,
             &conditions,
         )
         .await?;
@@ -291,7 +292,7 @@ fn joined_metadata(
             size
         ));
     }
-    let sent = ChecksumKind::of_request(&request.headers)?;
+    let announced = ChecksumKind::of_request(&sent(request).headers)?;
     let is_composite = request
         .input
         .checksum_type
@@ -300,12 +301,12 @@ fn joined_metadata(
     let checksums = parts
         .iter()
         .map(|part| (part.metadata.checksum.as_ref(), part.file.size));
-    let checksum = sent
+    let checksum = announced
         .or(record.checksum)
         .and_then(|kind| kind.join(is_composite, checksums));
     if let Some(checksum) = &checksum {
-        checksum.verify(&request.headers)?;
-    } else if let Some(kind) = sent {
+        checksum.verify(&sent(request).headers)?;
+    } else if let Some(kind) = announced {
         return Err(s3_error!(
             InvalidRequest,
             "The parts were not uploaded with the checksum {}.",

@@ -1,11 +1,13 @@
 //! Downloads objects, and describes them.
 
-use super::{S3Answer, STORAGE_CLASS, answer};
+use super::{S3Answer, STORAGE_CLASS, answer, sent};
 use crate::checksum::with_checksum;
 use crate::conditions::{Conditions, range_applies};
 use crate::error::not_offered;
-use crate::key::parse_query;
-use crate::metadata::{CONTENT_HEADERS, ObjectMetadata, StoredObject, header, is_stored_header};
+use crate::lifecycle::AgingObject;
+use crate::metadata::{CONTENT_HEADERS, ObjectMetadata, StoredObject, is_stored_header};
+use crate::protocol::headers::format_date;
+use crate::request::VerifiedRequest;
 use crate::store::ObjectStore;
 use futures::{StreamExt, TryStreamExt, stream};
 use http::{HeaderMap, HeaderName, HeaderValue};
@@ -31,14 +33,8 @@ impl ObjectHeaders {
 
     fn of(key: &str, metadata: &ObjectMetadata) -> Self {
         let mut headers = Self::default();
-        let mut modified = Vec::new();
-        if metadata
-            .last_modified()
-            .format(dto::TimestampFormat::HttpDate, &mut modified)
-            .is_ok()
-        {
-            headers.set("last-modified", modified);
-        }
+        headers.set("last-modified", format_date(&metadata.last_modified()));
+        headers.set("x-content-type-options", "nosniff");
         headers.set("etag", format!("\"{}\"", metadata.etag));
         headers.set("accept-ranges", "bytes");
         headers.set(
@@ -65,7 +61,17 @@ impl ObjectHeaders {
         part: Option<i32>,
     ) -> S3Result<Option<Range<u64>>> {
         let Some(number) = part else {
-            return Ok(range.map(|range| range.check(metadata.size)).transpose()?);
+            return range
+                .map(|range| range.check(metadata.size))
+                .transpose()
+                .map_err(|_| {
+                    let mut size = Self::default();
+                    size.set("content-range", format!("bytes */{}", metadata.size));
+                    let mut error =
+                        s3_error!(InvalidRange, "The object has only {} bytes.", metadata.size);
+                    error.set_headers(size.0);
+                    error
+                });
         };
         if range.is_some() {
             return Err(s3_error!(
@@ -103,26 +109,25 @@ fn part_sizes(metadata: &ObjectMetadata) -> S3Result<Option<Vec<u64>>> {
 }
 
 /// Does all that GET and HEAD have in common. Returns the object, the selected bytes and the headers of the answer.
-async fn describe<T: Sync>(
+async fn describe(
     store: &ObjectStore,
-    request: &S3Request<T>,
+    request: &VerifiedRequest,
     (bucket, key): (&str, &str),
-    range: Option<dto::Range>,
     part: Option<i32>,
 ) -> S3Result<(StoredObject, Range<u64>, HeaderMap)> {
-    let object = store.object(bucket, key).await?;
+    let (bucket, object) = store.readable_object(request, bucket, key).await?;
     let metadata = &object.metadata;
     let mut headers = ObjectHeaders::of(key, metadata);
-    for (name, value) in parse_query(request.uri.query()) {
+    for (name, value) in &request.target.query.0 {
         if let Some(name) = name
             .strip_prefix("response-")
             .filter(|name| CONTENT_HEADERS.contains(name))
         {
             // Otherwise a link could make browsers run any object of a public bucket as a web page.
-            if request.credentials.is_none() {
+            if !request.has_right() {
                 return Err(s3_error!(
                     InvalidRequest,
-                    "Only a signed request can choose the headers of its answer."
+                    "Only a key of the bucket can choose the headers of its answer."
                 ));
             }
             headers.set(name, value);
@@ -133,9 +138,13 @@ async fn describe<T: Sync>(
         unchanged.set_headers(headers.0);
         return Err(unchanged);
     }
+    // HTTP allows to ignore several ranges, and a malformed one.
+    let range = request
+        .header("range")
+        .and_then(|range| dto::Range::parse(range).ok());
     let range = range.filter(|_| range_applies(&request.headers, metadata));
     let range = headers.select(metadata, range, part)?;
-    let wants_checksum = header(&request.headers, "x-amz-checksum-mode").is_some();
+    let wants_checksum = request.header("x-amz-checksum-mode").is_some();
     match (&range, &metadata.checksum) {
         (Some(range), _) if !range.is_empty() => {
             headers.set(
@@ -151,8 +160,13 @@ async fn describe<T: Sync>(
     }
     let range = range.unwrap_or(0..metadata.size);
     headers.set("content-length", (range.end - range.start).to_string());
-    if let count @ 1.. = store.tags(object.file.ino).await?.len() {
-        headers.set("x-amz-tagging-count", count.to_string());
+    let tags = store.tags(object.file.ino).await?;
+    if !tags.is_empty() {
+        headers.set("x-amz-tagging-count", tags.len().to_string());
+    }
+    let rules = store.lifecycle(bucket.ino).await?;
+    if let Some(expiration) = rules.expiration_header(AgingObject::new(key, &object.file), &tags) {
+        headers.set("x-amz-expiration", expiration);
     }
     Ok((object, range, headers.0))
 }
@@ -164,9 +178,8 @@ pub(super) async fn get_object(
     let input = &request.input;
     let (object, range, headers) = describe(
         store,
-        &request,
+        sent(&request),
         (&input.bucket, &input.key),
-        input.range,
         input.part_number,
     )
     .await?;
@@ -194,9 +207,8 @@ pub(super) async fn head_object(
     let input = &request.input;
     let (_, _, headers) = describe(
         store,
-        &request,
+        sent(&request),
         (&input.bucket, &input.key),
-        input.range,
         input.part_number,
     )
     .await?;
@@ -211,7 +223,7 @@ pub(super) async fn get_object_attributes(
     request: S3Request<dto::GetObjectAttributesInput>,
 ) -> S3Answer<dto::GetObjectAttributesOutput> {
     let input = request.input;
-    let metadata = store.object(&input.bucket, &input.key).await?.metadata;
+    let metadata = store.object(&input.bucket, &input.key).await?.1.metadata;
     let wants = |name| {
         input
             .object_attributes

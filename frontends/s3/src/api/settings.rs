@@ -1,103 +1,102 @@
-//! Reads and changes ACLs, CORS rules and tags, each of which is one extended attribute.
+//! Reads and changes policies, lifecycle rules, CORS rules and tags, each of which is one extended attribute.
 
-use super::{S3Answer, answer, done, owner};
-use crate::access::PUBLIC_XATTR;
+use super::unset::missing;
+use super::{S3Answer, answer, done};
+use crate::access::POLICY_XATTR;
 use crate::cors::{self, CORS_XATTR};
-use crate::error::not_offered;
+use crate::lifecycle::{LIFECYCLE_XATTR, Lifecycle};
 use crate::metadata::{OBJECT_TAGS_MAX, TAGS_XATTR, TextMap, checked_tags};
+use crate::protocol::bucket_policy::BucketPolicy;
 use crate::store::ObjectStore;
 use s3s::{S3Request, S3Result, dto, s3_error};
 
 const BUCKET_TAGS_MAX: usize = 50;
-const ALL_USERS: &str = "http://acs.amazonaws.com/groups/global/AllUsers";
-const OTHER_ACLS: &str = "ACLs other than the canned ACLs private and public-read of a bucket";
 
-pub(super) fn is_public_acl(acl: &dto::BucketCannedACL) -> S3Result<bool> {
-    match acl.as_str() {
-        dto::BucketCannedACL::PRIVATE => Ok(false),
-        dto::BucketCannedACL::PUBLIC_READ => Ok(true),
-        _ => Err(not_offered(OTHER_ACLS)),
-    }
-}
-
-async fn grants(store: &ObjectStore, bucket: &str) -> S3Result<Vec<dto::Grant>> {
-    let grant = |permission, kind, dto::Owner { display_name, id }, uri| dto::Grant {
-        permission: Some(dto::Permission::from_static(permission)),
-        grantee: Some(dto::Grantee {
-            type_: dto::Type::from_static(kind),
-            display_name,
-            id,
-            uri,
-            email_address: None,
-        }),
-    };
-    let everybody = grant(
-        dto::Permission::READ,
-        dto::Type::GROUP,
-        dto::Owner::default(),
-        Some(ALL_USERS.to_owned()),
-    );
-    let mut grants = Vec::from_iter(store.is_public(bucket).await?.then_some(everybody));
-    grants.push(grant(
-        dto::Permission::FULL_CONTROL,
-        dto::Type::CANONICAL_USER,
-        owner(),
-        None,
-    ));
-    Ok(grants)
-}
-
-pub(super) async fn get_bucket_acl(
-    store: &ObjectStore,
-    request: S3Request<dto::GetBucketAclInput>,
-) -> S3Answer<dto::GetBucketAclOutput> {
-    store.bucket(&request.input.bucket).await?;
-    answer(dto::GetBucketAclOutput {
-        grants: Some(grants(store, &request.input.bucket).await?),
-        owner: Some(owner()),
-    })
-}
-
-pub(super) async fn put_bucket_acl(
-    store: &ObjectStore,
-    request: S3Request<dto::PutBucketAclInput>,
-) -> S3Answer<dto::PutBucketAclOutput> {
-    let bucket = store.bucket(&request.input.bucket).await?;
-    let (Some(acl), None) = (&request.input.acl, &request.input.access_control_policy) else {
-        return Err(not_offered(OTHER_ACLS));
-    };
+async fn remove_setting<T: Default>(store: &ObjectStore, bucket: &str, name: &str) -> S3Answer<T> {
     store
-        .set_xattr(&bucket, PUBLIC_XATTR, &is_public_acl(acl)?)
+        .remove_xattr(&store.bucket(bucket).await?, name)
         .await?;
     done()
 }
 
-pub(super) async fn get_object_acl(
+pub(super) async fn get_bucket_policy(
     store: &ObjectStore,
-    request: S3Request<dto::GetObjectAclInput>,
-) -> S3Answer<dto::GetObjectAclOutput> {
-    store
-        .object(&request.input.bucket, &request.input.key)
-        .await?;
-    answer(dto::GetObjectAclOutput {
-        grants: Some(grants(store, &request.input.bucket).await?),
-        owner: Some(owner()),
-        request_charged: None,
+    request: S3Request<dto::GetBucketPolicyInput>,
+) -> S3Answer<dto::GetBucketPolicyOutput> {
+    let bucket = store.bucket(&request.input.bucket).await?;
+    match store.xattr(bucket.ino, POLICY_XATTR).await? {
+        None => missing("NoSuchBucketPolicy"),
+        policy => answer(dto::GetBucketPolicyOutput { policy }),
+    }
+}
+
+pub(super) async fn get_bucket_policy_status(
+    store: &ObjectStore,
+    request: S3Request<dto::GetBucketPolicyStatusInput>,
+) -> S3Answer<dto::GetBucketPolicyStatusOutput> {
+    let name = &request.input.bucket;
+    let Some(policy) = store.policy((name, &store.bucket(name).await?)).await? else {
+        return missing("NoSuchBucketPolicy");
+    };
+    let is_public = Some(policy.is_public());
+    answer(dto::GetBucketPolicyStatusOutput {
+        policy_status: Some(dto::PolicyStatus { is_public }),
     })
 }
 
-/// The check of access lets only the canned ACL pass that the object has already.
-pub(super) async fn put_object_acl(
+pub(super) async fn put_bucket_policy(
     store: &ObjectStore,
-    request: S3Request<dto::PutObjectAclInput>,
-) -> S3Answer<dto::PutObjectAclOutput> {
+    request: S3Request<dto::PutBucketPolicyInput>,
+) -> S3Answer<dto::PutBucketPolicyOutput> {
+    let input = request.input;
+    let bucket = store.bucket(&input.bucket).await?;
+    BucketPolicy::parse(&input.bucket, &input.policy)?;
     store
-        .object(&request.input.bucket, &request.input.key)
+        .set_xattr(&bucket, POLICY_XATTR, &input.policy)
         .await?;
-    match (request.input.acl, request.input.access_control_policy) {
-        (Some(_), None) => done(),
-        _ => Err(not_offered(OTHER_ACLS)),
+    done()
+}
+
+pub(super) async fn delete_bucket_policy(
+    store: &ObjectStore,
+    request: S3Request<dto::DeleteBucketPolicyInput>,
+) -> S3Answer<dto::DeleteBucketPolicyOutput> {
+    remove_setting(store, &request.input.bucket, POLICY_XATTR).await
+}
+
+pub(super) async fn get_bucket_lifecycle_configuration(
+    store: &ObjectStore,
+    request: S3Request<dto::GetBucketLifecycleConfigurationInput>,
+) -> S3Answer<dto::GetBucketLifecycleConfigurationOutput> {
+    let bucket = store.bucket(&request.input.bucket).await?;
+    match store.lifecycle(bucket.ino).await? {
+        Lifecycle(rules) if rules.is_empty() => missing("NoSuchLifecycleConfiguration"),
+        Lifecycle(rules) => answer(dto::GetBucketLifecycleConfigurationOutput {
+            rules: Some(rules),
+            ..Default::default()
+        }),
     }
+}
+
+pub(super) async fn put_bucket_lifecycle_configuration(
+    store: &ObjectStore,
+    request: S3Request<dto::PutBucketLifecycleConfigurationInput>,
+) -> S3Answer<dto::PutBucketLifecycleConfigurationOutput> {
+    let bucket = store.bucket(&request.input.bucket).await?;
+    let sent = request.input.lifecycle_configuration;
+    let sent =
+        sent.ok_or_else(|| s3_error!(MalformedXML, "The request has no lifecycle rules."))?;
+    store
+        .set_xattr(&bucket, LIFECYCLE_XATTR, &Lifecycle::new(sent.rules)?)
+        .await?;
+    done()
+}
+
+pub(super) async fn delete_bucket_lifecycle(
+    store: &ObjectStore,
+    request: S3Request<dto::DeleteBucketLifecycleInput>,
+) -> S3Answer<dto::DeleteBucketLifecycleOutput> {
+    remove_setting(store, &request.input.bucket, LIFECYCLE_XATTR).await
 }
 
 pub(super) async fn get_bucket_cors(
@@ -129,9 +128,7 @@ pub(super) async fn delete_bucket_cors(
     store: &ObjectStore,
     request: S3Request<dto::DeleteBucketCorsInput>,
 ) -> S3Answer<dto::DeleteBucketCorsOutput> {
-    let bucket = store.bucket(&request.input.bucket).await?;
-    store.remove_xattr(&bucket, CORS_XATTR).await?;
-    done()
+    remove_setting(store, &request.input.bucket, CORS_XATTR).await
 }
 
 fn tag_set(tags: TextMap) -> Vec<dto::Tag> {
@@ -176,16 +173,14 @@ pub(super) async fn delete_bucket_tagging(
     store: &ObjectStore,
     request: S3Request<dto::DeleteBucketTaggingInput>,
 ) -> S3Answer<dto::DeleteBucketTaggingOutput> {
-    let bucket = store.bucket(&request.input.bucket).await?;
-    store.remove_xattr(&bucket, TAGS_XATTR).await?;
-    done()
+    remove_setting(store, &request.input.bucket, TAGS_XATTR).await
 }
 
 pub(super) async fn get_object_tagging(
     store: &ObjectStore,
     request: S3Request<dto::GetObjectTaggingInput>,
 ) -> S3Answer<dto::GetObjectTaggingOutput> {
-    let object = store
+    let (_, object) = store
         .object(&request.input.bucket, &request.input.key)
         .await?;
     answer(dto::GetObjectTaggingOutput {
@@ -198,7 +193,7 @@ pub(super) async fn put_object_tagging(
     store: &ObjectStore,
     request: S3Request<dto::PutObjectTaggingInput>,
 ) -> S3Answer<dto::PutObjectTaggingOutput> {
-    let object = store
+    let (_, object) = store
         .object(&request.input.bucket, &request.input.key)
         .await?;
     let tags = tags_of(request.input.tagging, OBJECT_TAGS_MAX)?;
@@ -210,7 +205,7 @@ pub(super) async fn delete_object_tagging(
     store: &ObjectStore,
     request: S3Request<dto::DeleteObjectTaggingInput>,
 ) -> S3Answer<dto::DeleteObjectTaggingOutput> {
-    let object = store
+    let (_, object) = store
         .object(&request.input.bucket, &request.input.key)
         .await?;
     store.remove_xattr(&object.file, TAGS_XATTR).await?;

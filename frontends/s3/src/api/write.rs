@@ -1,10 +1,11 @@
 //! Uploads objects in one request, and deletes objects.
 
-use super::{S3Answer, answer, done};
+use super::{S3Answer, acl, answer, done, sent};
 use crate::checksum::{ChecksumKind, ObjectChecksum, with_checksum};
 use crate::conditions::Conditions;
 use crate::guard::check_version;
-use crate::metadata::{request_tags, stored_headers};
+use crate::lifecycle::AgingObject;
+use crate::metadata::stored_headers;
 use crate::store::{CHANGES_AT_ONCE, ObjectStore};
 use futures::{StreamExt, stream};
 use qsfs_fs::namespace::Attributes;
@@ -15,31 +16,34 @@ const DELETED_KEYS_MAX: usize = 1000;
 
 pub(super) async fn put_object(
     store: &ObjectStore,
-    mut request: S3Request<dto::PutObjectInput>,
+    request: S3Request<dto::PutObjectInput>,
 ) -> S3Answer<dto::PutObjectOutput> {
-    let place = store
-        .place(&request.input.bucket, &request.input.key)
-        .await?;
+    let (input, request) = (&request.input, sent(&request));
+    let place = store.place(&input.bucket, &input.key).await?;
     let headers = stored_headers(&request.headers)?;
-    let tags = request_tags(&request.headers)?;
+    let settings = acl::of_new_object(store, place.root.ino, request).await?;
     let kind = ChecksumKind::of_request(&request.headers)?;
     let conditions = Conditions::of_request(&request.headers);
     // This spares the client an upload that would be refused at its end.
     store.check(&place, &conditions).await?;
-    let (contents, mut metadata) = store
-        .receive(&place, request.input.body.take(), &request, kind)
-        .await?;
+    let rules = store.lifecycle(place.root.ino).await?;
+    let (contents, mut metadata) = store.receive(&place, request, kind).await?;
     metadata.headers = headers;
     store
-        .put(&place, &contents, &mut metadata, &tags, &conditions)
+        .put(&place, &contents, &mut metadata, &settings, &conditions)
         .await?;
+    let aging = AgingObject {
+        key: &input.key,
+        size: metadata.size,
+        changed: metadata.mtime,
+    };
     answer(dto::PutObjectOutput {
+        expiration: rules.expiration_header(aging, &settings.tags),
         e_tag: Some(metadata.e_tag()),
         checksum_type: metadata
             .checksum
             .as_ref()
             .map(ObjectChecksum::checksum_type),
-        server_side_encryption: request.input.server_side_encryption,
         ..with_checksum!(dto::PutObjectOutput, metadata.checksum)
     })
 }
@@ -48,11 +52,11 @@ pub(super) async fn delete_object(
     store: &ObjectStore,
     request: S3Request<dto::DeleteObjectInput>,
 ) -> S3Answer<dto::DeleteObjectOutput> {
-    let input = request.input;
+    let input = &request.input;
     let conditions = Conditions {
         size: input.if_match_size,
-        last_modified: input.if_match_last_modified_time,
-        ..Conditions::of_request(&request.headers)
+        last_modified: input.if_match_last_modified_time.clone(),
+        ..Conditions::of_request(&sent(&request).headers)
     };
     store
         .remove(store.bucket(&input.bucket).await?, &input.key, &conditions)

@@ -1,8 +1,10 @@
 //! Reads the bytes of an object, and builds the bytes of a new one.
 
 use super::{ATTEMPTS_MAX, ObjectPlace, ObjectStore, UMASK, owner_of};
+use crate::allowance::HeldBytes;
 use crate::checksum::{ChecksumKind, ObjectChecksum};
 use crate::error::{changed_meanwhile, from_volume};
+use crate::metadata::StoredObject;
 use bytes::Bytes;
 use futures::{Stream, TryStreamExt, stream};
 use qsfs_fs::filesystem::{FileVersion, NewMode, PathContents};
@@ -14,12 +16,13 @@ use std::ops::Range;
 use std::sync::Arc;
 use tokio::sync::OwnedSemaphorePermit;
 
-/// The size of one read. A download holds at most two of them in memory.
-const READ_BYTES: usize = 256 << 10;
+/// The size of one read while there is room for it, and otherwise.
+const READ_BYTES: u32 = 256 << 10;
+const SMALL_READ_BYTES: usize = 32 << 10;
 
 /// An open file, which stays even if its object is replaced. It is closed when this is dropped.
 pub(crate) struct ObjectFile<V: VolumeCalls = Arc<SharedMount>> {
-    mount: V,
+    store: ObjectStore<V>,
     handle: Arc<V::Handle>,
     /// The attributes with which the file was found.
     found: Attributes,
@@ -27,7 +30,7 @@ pub(crate) struct ObjectFile<V: VolumeCalls = Arc<SharedMount>> {
 
 impl<V: VolumeCalls> Drop for ObjectFile<V> {
     fn drop(&mut self) {
-        let mount = self.mount.clone();
+        let mount = self.store.mount.clone();
         let handle = Arc::clone(&self.handle);
         tokio::spawn(async move { mount.release(&handle).await });
     }
@@ -56,7 +59,7 @@ impl<V: VolumeCalls> NewContents<V> {
 impl<V: VolumeCalls> ObjectStore<V> {
     fn object_file(&self, found: Attributes, handle: V::Handle) -> ObjectFile<V> {
         ObjectFile {
-            mount: self.mount.clone(),
+            store: self.clone(),
             handle: Arc::new(handle),
             found,
         }
@@ -97,7 +100,7 @@ impl<V: VolumeCalls> ObjectStore<V> {
 impl<V: VolumeCalls> ObjectFile<V> {
     /// Makes compaction give way, as it does to the programs of a mount.
     fn note_request(&self) {
-        if let Some(filesystem) = self.mount.filesystem() {
+        if let Some(filesystem) = self.store.mount.filesystem() {
             filesystem.store().note_request();
         }
     }
@@ -105,14 +108,31 @@ impl<V: VolumeCalls> ObjectFile<V> {
     /// Fails if a mount has written to the file, because what was read may then be a mix of two versions.
     async fn check_unchanged(&self) -> S3Result {
         let now = self
+            .store
             .mount
             .getattr(self.found.ino)
             .await
             .map_err(from_volume)?;
-        match FileVersion::from(&now) == FileVersion::from(&self.found) {
+        // A program can set the mtime back. The ctime also changes if the object is replaced, or gets tags.
+        let is_same = FileVersion::from(&now) == FileVersion::from(&self.found)
+            && (now.ctime == self.found.ctime
+                || now.nlink < self.found.nlink
+                || self.is_as_put(now).await?);
+        match is_same {
             true => Ok(()),
             false => Err(changed_meanwhile()),
         }
+    }
+
+    async fn is_as_put(&self, file: Attributes) -> S3Result<bool> {
+        let object = self
+            .store
+            .mount
+            .look_at(None, |filesystem| StoredObject::read(filesystem, file));
+        Ok(object
+            .await
+            .map_err(from_volume)?
+            .is_some_and(|object| object.is_as_put))
     }
 
     pub(crate) fn read(
@@ -123,11 +143,17 @@ impl<V: VolumeCalls> ObjectFile<V> {
             if range.is_empty() {
                 return Ok(None);
             }
-            let bytes = usize::try_from(range.end - range.start)
-                .unwrap_or(usize::MAX)
-                .min(READ_BYTES);
+            let left = usize::try_from(range.end - range.start).unwrap_or(usize::MAX);
+            let room = (left > SMALL_READ_BYTES)
+                .then(|| file.store.spare_room(READ_BYTES))
+                .flatten();
+            let bytes = left.min(
+                room.as_ref()
+                    .map_or(SMALL_READ_BYTES, OwnedSemaphorePermit::num_permits),
+            );
             file.note_request();
             let data = file
+                .store
                 .mount
                 .read(&file.handle, range.start, bytes)
                 .await
@@ -135,7 +161,7 @@ impl<V: VolumeCalls> ObjectFile<V> {
             file.check_unchanged().await?;
             tokio::task::coop::consume_budget().await;
             Ok(Some((
-                data.into(),
+                Bytes::from_owner(HeldBytes(data, room)),
                 (file, range.start + bytes as u64..range.end),
             )))
         }))
@@ -163,7 +189,8 @@ impl<V: VolumeCalls> ObjectFile<V> {
             .chunks(WRITE_BYTES_MAX)
             .zip((offset..).step_by(WRITE_BYTES_MAX))
         {
-            self.mount
+            self.store
+                .mount
                 .write(&self.handle, offset, part)
                 .await
                 .map_err(from_volume)?;
@@ -173,8 +200,13 @@ impl<V: VolumeCalls> ObjectFile<V> {
 
     /// Waits for all writes, and returns the attributes after them.
     pub(super) async fn flush(&self) -> S3Result<Attributes> {
-        self.mount.flush(&self.handle).await.map_err(from_volume)?;
-        self.mount
+        self.store
+            .mount
+            .flush(&self.handle)
+            .await
+            .map_err(from_volume)?;
+        self.store
+            .mount
             .getattr(self.found.ino)
             .await
             .map_err(from_volume)
@@ -194,6 +226,7 @@ impl<V: VolumeCalls> ObjectFile<V> {
                 bytes: range.end - range.start,
             };
             let copied = self
+                .store
                 .mount
                 .change(copy, owner_of(&self.found), None)
                 .await

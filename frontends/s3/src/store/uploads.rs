@@ -5,25 +5,28 @@
 //! directory loses the record, and its parts are removed afterwards.
 
 use super::contents::NewContents;
+use super::expiry::earliest_seconds;
 use super::{CHANGES_AT_ONCE, ObjectPlace, ObjectStore, owner_of};
 use crate::checksum::ChecksumKind;
 use crate::conditions::Conditions;
 use crate::error::from_volume;
 use crate::key::ObjectPath;
 use crate::listing::ListQuery;
-use crate::metadata::{ObjectMetadata, StoredObject, TextMap, xattr};
+use crate::metadata::{ObjectMetadata, ObjectSettings, StoredObject, TextMap, xattr};
 use futures::{StreamExt, TryStreamExt, stream};
 use qsfs_fs::filesystem::{ExpectedFile, PathContents, PathTarget, PutPath, RemovePath};
+use qsfs_fs::internal::UMASK_XATTR;
 use qsfs_fs::namespace::{Attributes, Ino, NamespaceEntry, Time};
 use qsfs_shared::Change;
 use qsfs_shared::internal::{Subject, VolumeCalls};
 use s3s::{S3Error, S3Result, s3_error};
 use serde::{Deserialize, Serialize};
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 /// No bucket can have this name, because it begins with a dot.
 const UPLOADS_NAME: &[u8] = b".qsfs-s3";
-const UPLOAD_XATTR: &str = "trusted.qsfs.s3.upload";
+pub(super) const UPLOAD_XATTR: &str = "trusted.qsfs.s3.upload";
+const UPLOAD_UMASK: u32 = 0o077;
 /// The greatest number of a part, as at AWS.
 pub(crate) const PARTS_MAX: usize = 10_000;
 /// The limit on the open uploads of a bucket, all of which are read for a page of their list.
@@ -36,7 +39,8 @@ const SWEEP_EVERY_MAX: Duration = Duration::from_secs(600);
 pub(crate) struct UploadRecord {
     pub(crate) key: String,
     pub(crate) headers: TextMap,
-    pub(crate) tags: TextMap,
+    #[serde(flatten)]
+    pub(crate) settings: ObjectSettings,
     pub(crate) checksum: Option<ChecksumKind>,
     pub(crate) is_composite: bool,
 }
@@ -86,7 +90,7 @@ impl UploadDirectory {
 }
 
 impl<V: VolumeCalls> ObjectStore<V> {
-    pub(crate) async fn entries(&self, directory: Ino) -> S3Result<Vec<NamespaceEntry>> {
+    async fn entries(&self, directory: Ino) -> S3Result<Vec<NamespaceEntry>> {
         let entries = self
             .mount
             .look_at(Some(Subject::Listing(directory)), |filesystem| {
@@ -98,7 +102,7 @@ impl<V: VolumeCalls> ObjectStore<V> {
     }
 
     /// Returns the directory with the uploads of a bucket. It exists only while there are some.
-    async fn uploads_directory(&self, bucket: Ino) -> S3Result<Option<Attributes>> {
+    pub(super) async fn uploads_directory(&self, bucket: Ino) -> S3Result<Option<Attributes>> {
         match self.directory(Ino::ROOT, UPLOADS_NAME).await? {
             Some(all) => {
                 self.directory(all.ino, bucket.0.to_string().as_bytes())
@@ -133,7 +137,7 @@ impl<V: VolumeCalls> ObjectStore<V> {
         let put = PutPath {
             target: upload_target(bucket.ino, &id),
             contents: PathContents::Directory,
-            umask: 0o077,
+            umask: UPLOAD_UMASK,
             mtime: Time::now(),
             xattrs: vec![xattr(UPLOAD_XATTR, record)],
         };
@@ -209,7 +213,7 @@ impl<V: VolumeCalls> ObjectStore<V> {
             place,
             contents,
             part,
-            &TextMap::new(),
+            &ObjectSettings::default(),
             &Conditions::default(),
         )
         .await
@@ -223,9 +227,8 @@ impl<V: VolumeCalls> ObjectStore<V> {
         count: usize,
     ) -> S3Result<Vec<(i32, StoredObject)>> {
         let query = ListQuery {
-            prefix: "",
-            delimiter: "",
             after: &part_name(after),
+            ..ListQuery::default()
         };
         let listed = self.list(upload.attributes.ino, query, count).await?;
         Ok(listed
@@ -264,6 +267,11 @@ impl<V: VolumeCalls> ObjectStore<V> {
                 })
             })
             .await?;
+        // Version 0.7.0 has not marked the directories that it made.
+        if self.xattr::<u32>(parent, UMASK_XATTR).await?.is_none() {
+            self.set_xattr(&upload.attributes, UMASK_XATTR, &UPLOAD_UMASK)
+                .await?;
+        }
         let target = upload_target(upload.bucket, &upload.id);
         change(Change::RemovePath(RemovePath {
             target,
@@ -273,29 +281,33 @@ impl<V: VolumeCalls> ObjectStore<V> {
         .await
     }
 
-    /// Removes the uploads that have got no part for `age_max`. Runs until the future is dropped.
+    /// Removes the uploads that have got no part for `age_max`, or that a lifecycle rule aborts. Runs until the
+    /// future is dropped.
     pub(crate) async fn sweep_uploads(&self, age_max: Duration) {
         loop {
-            if let Err(error) = self.sweep_once(age_max).await {
+            if let Err(error) = self.sweep_once(age_max, earliest_seconds()).await {
                 tracing::info!(%error, "cannot remove abandoned uploads now");
             }
             tokio::time::sleep((age_max / 2).min(SWEEP_EVERY_MAX)).await;
         }
     }
 
-    async fn sweep_once(&self, age_max: Duration) -> S3Result {
+    pub(super) async fn sweep_once(&self, age_max: Duration, now: i64) -> S3Result {
         let Some(all) = self.directory(Ino::ROOT, UPLOADS_NAME).await? else {
             return Ok(());
         };
-        let now = SystemTime::UNIX_EPOCH
-            + Duration::from_millis(qsfs_proto::internal::cluster_clock::earliest_ms());
-        let oldest = now.checked_sub(age_max).map(Time::from);
+        let oldest = now.saturating_sub_unsigned(age_max.as_secs());
         for entry in self.entries(all.ino).await? {
             let Ok(bucket) = String::from_utf8_lossy(&entry.name).parse().map(Ino) else {
                 continue;
             };
+            let rules = self.lifecycle(bucket).await?;
             for upload in self.uploads(bucket).await? {
-                if Some(upload.attributes.mtime) < oldest {
+                let record = self.upload_record(&upload).await?;
+                let end = record.and_then(|record| {
+                    rules.abort_time(&record.key, upload.attributes.btime.seconds)
+                });
+                if upload.attributes.mtime.seconds < oldest || end.is_some_and(|end| end <= now) {
                     tracing::info!(upload.id, "removing an abandoned upload");
                     self.remove_xattr(&upload.attributes, UPLOAD_XATTR).await?;
                 }

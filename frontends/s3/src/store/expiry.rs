@@ -1,0 +1,123 @@
+//! Removes the objects that lifecycle rules have expired.
+//!
+//! Objects expire at midnight, so a gateway looks through a bucket once a day, and when its rules have changed.
+
+use super::{CHANGES_AT_ONCE, ObjectPlace, ObjectStore};
+use crate::conditions::Conditions;
+use crate::key::ObjectPath;
+use crate::lifecycle::{AgingObject, DAY_SECONDS, LIFECYCLE_XATTR, Lifecycle};
+use crate::listing::ListQuery;
+use futures::{StreamExt, TryStreamExt, stream};
+use qsfs_fs::namespace::{Attributes, Ino};
+use qsfs_shared::internal::VolumeCalls;
+use s3s::{S3ErrorCode, S3Result};
+use std::collections::HashMap;
+use std::time::{Duration, Instant};
+
+/// The least time between two looks at the rules of all buckets. These looks take at most `1 / LOOK_PART` of the time.
+const LOOK_EVERY: Duration = Duration::from_secs(30);
+const LOOK_PART: u32 = 200;
+/// Reading the keys of a bucket takes at most `1 / SCAN_PART` of the time.
+const SCAN_PART: u32 = 5;
+const PAGE_KEYS: usize = 1000;
+
+/// A wrong clock of this machine or of the cluster alone must not expire anything.
+pub(super) fn earliest_seconds() -> i64 {
+    (qsfs_proto::internal::cluster_clock::earliest_ms() / 1000).cast_signed()
+}
+
+impl<V: VolumeCalls> ObjectStore<V> {
+    pub(crate) async fn lifecycle(&self, bucket: Ino) -> S3Result<Lifecycle> {
+        Ok(self
+            .xattr(bucket, LIFECYCLE_XATTR)
+            .await?
+            .unwrap_or_default())
+    }
+
+    /// Runs until the future is dropped.
+    pub(crate) async fn expire_objects(&self) {
+        // The day and the rules of each bucket's last complete scan.
+        let mut scanned = HashMap::new();
+        loop {
+            let begun = Instant::now();
+            let buckets = self.buckets().await.unwrap_or_default();
+            let pause = LOOK_EVERY
+                .max(begun.elapsed() * LOOK_PART)
+                .min(LOOK_EVERY * 120);
+            let last = std::mem::take(&mut scanned);
+            for (name, bucket) in buckets {
+                let now = earliest_seconds();
+                let rules = self.lifecycle(bucket.ino).await.unwrap_or_default();
+                let state = (now / DAY_SECONDS, rules);
+                if last.get(&bucket.ino) != Some(&state)
+                    && let Err(error) = self.expire_in(bucket, &state.1, now).await
+                {
+                    tracing::info!(bucket = name, %error, "cannot remove expired objects now");
+                } else if !state.1.0.is_empty() {
+                    scanned.insert(bucket.ino, state);
+                }
+            }
+            tokio::time::sleep(pause).await;
+        }
+    }
+
+    pub(super) async fn expire_in(
+        &self,
+        bucket: Attributes,
+        rules: &Lifecycle,
+        now: i64,
+    ) -> S3Result {
+        for prefix in &rules.prefixes() {
+            let mut after = String::new();
+            loop {
+                let begun = Instant::now();
+                let query = ListQuery {
+                    prefix,
+                    after: &after,
+                    ..ListQuery::default()
+                };
+                let page = self.list(bucket.ino, query, PAGE_KEYS).await?;
+                let Some((last, _)) = page.last() else { break };
+                after.clone_from(last);
+                let due = Vec::from_iter(page.into_iter().filter_map(|(key, object)| {
+                    (rules.expiry(AgingObject::new(&key, &object?.file), None)?.0 <= now)
+                        .then_some(key)
+                }));
+                tokio::time::sleep((begun.elapsed() * (SCAN_PART - 1)).min(LOOK_EVERY)).await;
+                let due = stream::iter(due).map(Ok);
+                due.try_for_each_concurrent(CHANGES_AT_ONCE, |key| self.expire(bucket, key, now))
+                    .await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// The object and the rules may have changed since the page was read.
+    async fn expire(&self, root: Attributes, key: String, now: i64) -> S3Result {
+        let place = ObjectPlace {
+            root,
+            path: ObjectPath::parse(&key)?,
+        };
+        let Some(object) = self.find(&place).await? else {
+            return Ok(());
+        };
+        let tags = self.tags(object.file.ino).await?;
+        let rules = self.lifecycle(root.ino).await?;
+        if rules
+            .expiry(AgingObject::new(&key, &object.file), Some(&tags))
+            .is_none_or(|(time, _)| time > now)
+        {
+            return Ok(());
+        }
+        let unchanged = Conditions {
+            last_modified: Some(object.metadata.last_modified()),
+            if_match: Some(object.metadata.etag),
+            ..Conditions::default()
+        };
+        match self.remove(root, &key, &unchanged).await {
+            Err(error) if *error.code() == S3ErrorCode::ServiceUnavailable => Err(error),
+            // An immutable file must not keep the others.
+            _ => Ok(()),
+        }
+    }
+}
