@@ -63,7 +63,7 @@ demo:
 
 # Fuzz the 0-db, SECONDS per target
 fuzz SECONDS="5" *TARGETS:
-    storage/zdb/fuzz/run {{SECONDS}} {{TARGETS}}
+    tools/fuzz {{SECONDS}} {{TARGETS}}
 
 # Test real metadata nodes under network partitions, kill -9, full disks and other faults; --help lists ARGS
 jepsen *ARGS:
