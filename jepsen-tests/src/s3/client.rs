@@ -133,10 +133,36 @@ impl S3Client {
         }
     }
 
+    /// Returns the status of a HEAD without a signature.
+    pub(crate) fn anonymous_status(&self, target: &str) -> io::Result<u16> {
+        let mut stream = TcpStream::connect(&self.address)?;
+        stream.set_read_timeout(Some(COMMAND_DEADLINE))?;
+        write!(
+            stream,
+            "HEAD /{target} HTTP/1.1\r\nhost: {}\r\n\r\n",
+            self.address
+        )?;
+        let request = UnfinishedRequest {
+            stream,
+            unsent: &[],
+            is_head: true,
+        };
+        Ok(request.finish()?.status)
+    }
+
     /// Starts a multipart upload to `BUCKET/KEY`.
     #[track_caller]
     pub fn start_upload(&self, object: &str) -> StartedUpload {
-        let reply = self.request("POST", &format!("{object}?uploads"), &[], &[]);
+        self.start_upload_with(object, &[])
+    }
+
+    #[track_caller]
+    pub(crate) fn start_upload_with(
+        &self,
+        object: &str,
+        headers: &[(&str, &str)],
+    ) -> StartedUpload {
+        let reply = self.request("POST", &format!("{object}?uploads"), headers, &[]);
         let id = reply.ok().elements("UploadId").concat();
         StartedUpload {
             target: format!("{object}?uploadId={id}"),

@@ -1,10 +1,11 @@
-//! Real S3 clients against a gateway beside a shared mount: boto3, the AWS CLI, rclone and restic.
+//! Real S3 clients against a gateway beside a shared mount.
 //!
 //! `tools/install-s3-clients` installs the clients. Most checks are Python tests in `qsfs/tests/s3`.
 
 use crate::harness::{PROGRAM, patient_cluster};
 use qsfs_jepsen_tests::DevCluster;
 use qsfs_jepsen_tests::binary::{run_within, tool};
+use qsfs_jepsen_tests::process::resident_bytes;
 use qsfs_jepsen_tests::requirements::{has_programs, skip};
 use qsfs_jepsen_tests::s3::{GatewayProcess, S3Client, S3Credentials};
 use qsfs_jepsen_tests::wait::{holds, wait_for};
@@ -15,6 +16,7 @@ use std::process::Command;
 use std::time::Duration;
 
 const CLIENTS: &str = concat!(env!("CARGO_TARGET_TMPDIR"), "/../tools/s3-clients");
+const MORE_CLIENTS: &str = concat!(env!("CARGO_TARGET_TMPDIR"), "/../tools/more-s3-clients");
 const CLIENT_DEADLINE: Duration = Duration::from_secs(600);
 const NOBODY: u32 = 65534;
 
@@ -89,6 +91,62 @@ fn programs_keep_their_data_in_the_gateway_of_a_dev_cluster() {
     ]);
     run_within(&mut tests, CLIENT_DEADLINE).ok();
     an_abandoned_upload_is_removed(&cluster, &S3Client::new(url, &key));
+    assert_eq!(cluster.logged_errors(), [""; 0]);
+}
+
+#[test]
+fn further_clients_a_browser_and_a_web_application_work_with_their_defaults() {
+    if !Path::new(MORE_CLIENTS).join("installed").exists() {
+        return skip(
+            "this machine lacks the further S3 clients: run tools/install-s3-clients --slow",
+        );
+    }
+    let Some((cluster, _)) = has_programs(&["chromium"]).then(start_cluster).flatten() else {
+        return;
+    };
+    let gateway = GatewayProcess::start(&cluster, "second", &[]);
+    let mut tests = python_tests(&cluster, &gateway.url, &create_key(&cluster));
+    // Version 1 of the AWS CLI and Debian's rclone take the place of the current ones.
+    let path = std::env::var("PATH").unwrap();
+    tests.env("PATH", format!("{MORE_CLIENTS}/bin:{CLIENTS}/bin:{path}"));
+    tests.env("NODE_PATH", format!("{MORE_CLIENTS}/node_modules"));
+    run_within(
+        tests.args(["test_programs", "test_applications"]),
+        CLIENT_DEADLINE,
+    )
+    .ok();
+}
+
+#[test]
+fn a_gateway_stays_within_its_memory_and_serves_others_while_clients_stall() {
+    let Some((cluster, _)) = start_cluster() else {
+        return;
+    };
+    cluster.on_mount(&["umount"], &[]).ok();
+    let gateway = GatewayProcess::start(&cluster, "second", &[]);
+    let key = gateway.create_key(&cluster, &["--all-buckets"]);
+    run_within(
+        python_tests(&cluster, &gateway.url, &key).arg("test_limits"),
+        CLIENT_DEADLINE,
+    )
+    .ok();
+    let (_, peak) = resident_bytes(gateway.pid()).unwrap();
+    eprintln!("the gateway took {} MiB", peak >> 20);
+    assert!(peak <= 512 << 20);
+}
+
+#[test]
+fn web_applications_and_mounts_share_a_gateway() {
+    let Some((cluster, _)) = start_cluster() else {
+        return;
+    };
+    let gateway = GatewayProcess::start(&cluster, "second", &[]);
+    let mut tests = python_tests(&cluster, &gateway.url, &create_key(&cluster));
+    run_within(
+        tests.args(["test_requests", "test_mounts", "test_web"]),
+        CLIENT_DEADLINE,
+    )
+    .ok();
     assert_eq!(cluster.logged_errors(), [""; 0]);
 }
 

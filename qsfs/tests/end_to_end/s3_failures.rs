@@ -1,4 +1,4 @@
-//! S3 gateways that are killed, that race each other, or that lie behind the worst supported link.
+//! S3 gateways that are killed, that race each other, that get photos, or that lie behind the worst supported link.
 
 use crate::harness::{PROGRAM, patient_cluster};
 use qsfs_jepsen_tests::DevCluster;
@@ -7,9 +7,12 @@ use qsfs_jepsen_tests::lab::{self, AddressPlan, LabCluster, LabNetwork};
 use qsfs_jepsen_tests::s3::{
     GatewayProcess, PutLoad, PutPlan, S3Client, S3Credentials, UnfinishedRequest, object_bytes,
 };
+use qsfs_jepsen_tests::wait::{holds, wait_for};
+use qsfs_volume::control::{Client, requests};
+use qsfs_volume::store::layout::StateDir;
 use std::path::Path;
 use std::sync::Barrier;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 const MIB: usize = 1 << 20;
 /// The least size of a part that is not the last one.
@@ -197,6 +200,53 @@ fn a_killed_gateway_with_local_durability_returns_with_every_answered_put() {
     check_loads(loads, &client, "loads");
     assert!(client.list("bucket").is_empty());
     gateway.stop();
+}
+
+/// Each photo used to become a small datafile, which compaction merged with the others.
+#[test]
+fn the_bytes_of_photos_are_pushed_once() {
+    const PHOTOS: u64 = 66;
+    let Some((cluster, leading, key)) = start(&[]) else {
+        return;
+    };
+    let other = GatewayProcess::start(&cluster, "second", &[]);
+    let clients = [leading.client(&key), other.client(&key)];
+    let stored_bytes = || cluster.volume().unwrap().bytes;
+    let mut sent_bytes = 0;
+    for photo in 0..PHOTOS {
+        let bytes = if photo < 2 { 7 * MIB } else { MIB + 4_096 };
+        let body = object_bytes(photo, bytes);
+        let client = &clients[photo as usize % 2];
+        let mut request = client
+            .begin("PUT", &format!("bucket/{photo}"), &[], &body)
+            .unwrap();
+        // The large photos come from a client that is slower than the usual delay of a batch.
+        for _ in 1..bytes / MIB {
+            request.send(MIB).unwrap();
+            std::thread::sleep(Duration::from_millis(200));
+        }
+        request.finish().unwrap().ok();
+        sent_bytes += bytes as u64;
+    }
+    // Compaction runs after each commit. Once it has freed this object, it has also seen all photos.
+    let control = Client::new(StateDir::new(&leading.state).control_socket());
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    clients[0]
+        .put("bucket/gone", &object_bytes(PHOTOS, 16 * MIB))
+        .ok();
+    let is_counted = || stored_bytes() > sent_bytes + 8 * MIB as u64;
+    wait_for("the last object to be counted", || {
+        holds(is_counted(), stored_bytes())
+    });
+    clients[0].delete("bucket/gone").ok();
+    wait_for("its space to be freed", || {
+        holds(!is_counted(), stored_bytes())
+    });
+    let space = runtime.block_on(control.call(requests::Space)).unwrap();
+    assert_eq!(
+        (space.written_bytes, space.copied_bytes),
+        (sent_bytes + 16 * MIB as u64, 0)
+    );
 }
 
 fn timed<T>(what: &str, work: impl FnOnce() -> T) -> T {

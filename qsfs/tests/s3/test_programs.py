@@ -12,7 +12,7 @@ def contents(root):
     return {path.relative_to(root): etag_of(path.read_bytes()) for path in root.rglob("*") if path.is_file()}
 
 
-class Programs(BucketTest):
+class TreeTest(BucketTest):
     def setUp(self):
         super().setUp()
         self.source = self.scratch()
@@ -24,6 +24,8 @@ class Programs(BucketTest):
     def assert_is_source(self, root):
         self.assertEqual(contents(root), contents(self.source))
 
+
+class Programs(TreeTest):
     def test_the_aws_cli_syncs_moves_and_removes_a_tree(self):
         def aws(*arguments):
             return run("aws", "--endpoint-url", ENDPOINT, "s3", *arguments, env=os.environ | {"AWS_MAX_ATTEMPTS": "1"})
@@ -35,6 +37,7 @@ class Programs(BucketTest):
         self.assertEqual(os.listdir(self.directory), ["second"])
         aws("sync", f"{remote}/second", self.restored)
         self.assert_is_source(self.restored)
+        self.assertEqual(send("GET", aws("presign", f"{remote}/second/empty").strip()).status, 200)
         aws("rb", "--force", remote)
         self.assertFalse(self.directory.exists())
 

@@ -1,8 +1,8 @@
 //! The event in which two S3 gateways and a shared mount write the volume, and the leading gateway ends.
 //!
 //! The bucket is a directory of the model, so all later events must keep its objects. The event also leaves an access
-//! key and an open multipart upload. The next such event, or the end of the run, must find those that belong to the
-//! tree which the volume has by then.
+//! key, a policy, a lifecycle rule and an open upload of a public object. The next such event, or the end of the run,
+//! must find those that belong to the tree which the volume has by then.
 
 use super::MixedSoak;
 use super::history::all_bytes;
@@ -22,6 +22,11 @@ const BUCKET: u8 = 100;
 const OBJECT_BYTES: usize = 70_001;
 /// The least size of a part that is not the last one.
 const PART_BYTES: usize = 5 << 20;
+const POLICY: &str = r#"{"Statement":{"Effect":"Allow","Principal":"*",
+    "Action":"s3:GetObject","Resource":"arn:aws:s3:::100/00"}}"#;
+/// No jump of a clock is long enough for this rule.
+const LIFECYCLE: &str = "<LifecycleConfiguration><Rule><ID>soak</ID><Status>Enabled</Status>\
+    <Expiration><Days>36500</Days></Expiration></Rule></LifecycleConfiguration>";
 /// PUTs that a gateway must answer before and after the leading gateway ends.
 const PROGRESS_PUTS: u64 = 6;
 /// Number of seeds for each user of [`MixedSoak::object_seed`].
@@ -67,7 +72,14 @@ impl MixedSoak {
         client.put(&name(BUCKET), &[]).ok();
         self.volume.model.tree.create_directory(BUCKET);
         let part_seed = self.object_seed(0);
-        let mut upload = client.start_upload(&format!("{BUCKET}/parts"));
+        client
+            .put(&format!("{BUCKET}?policy"), POLICY.as_bytes())
+            .ok();
+        client
+            .put(&format!("{BUCKET}?lifecycle"), LIFECYCLE.as_bytes())
+            .ok();
+        let mut upload =
+            client.start_upload_with(&format!("{BUCKET}/parts"), &[("x-amz-acl", "public-read")]);
         client.upload_part(&mut upload, &object_bytes(part_seed, PART_BYTES));
 
         let client = other.client(&key);
@@ -217,6 +229,15 @@ impl MixedSoak {
             client.complete_upload(&upload);
             let completed = client.get(&format!("{BUCKET}/parts")).ok();
             ensure!(completed.body == whole, "the upload has other bytes");
+            let expiration = completed.header("x-amz-expiration");
+            ensure!(
+                expiration.contains("rule-id=\"soak\""),
+                "it expires: {expiration}"
+            );
+            for (key, expected) in [("parts", 200), ("00", 200), ("01", 403), ("", 403)] {
+                let status = client.anonymous_status(&format!("{BUCKET}/{key}"))?;
+                ensure!(status == expected, "without a key, {key:?} gives {status}");
+            }
 
             for key in client.list(&name(BUCKET)) {
                 client.delete(&format!("{BUCKET}/{key}")).ok();
