@@ -182,12 +182,7 @@ impl Signature {
             )
         })?;
         let signature = Self::v4(field("Credential=")?, time, field("Signature=")?)?;
-        signature.covering(
-            head,
-            &query.encode(|_| true),
-            field("SignedHeaders=")?,
-            payload,
-        )
+        signature.covering(head, query, field("SignedHeaders=")?, payload)
     }
 
     fn in_query_v4(head: &Parts, query: &Query, value: &str, now: i64) -> S3Result<Self> {
@@ -207,7 +202,7 @@ impl Signature {
         check_expiry(begin + lifetime, now)?;
         Self::v4(parameter("X-Amz-Credential")?, time, value)?.covering(
             head,
-            &query.encode(|name| name != "X-Amz-Signature"),
+            query,
             parameter("X-Amz-SignedHeaders")?,
             query
                 .get("X-Amz-Content-Sha256")
@@ -219,7 +214,7 @@ impl Signature {
     fn covering(
         mut self,
         head: &Parts,
-        query: &str,
+        query: &Query,
         signed: &str,
         payload: &str,
     ) -> S3Result<Self> {
@@ -238,12 +233,21 @@ impl Signature {
             }
         }
         let headers = String::from_iter(names.iter().map(|name| {
-            let value = joined(&head.headers, name);
+            // Version 2 of the SDK for JavaScript signs headers that it then sends only in the query.
+            let in_query = query
+                .0
+                .iter()
+                .find(|(other, _)| other.eq_ignore_ascii_case(name));
+            let value = match in_query.filter(|_| !head.headers.contains_key(*name)) {
+                Some((_, value)) => value.clone(),
+                None => joined(&head.headers, name),
+            };
             format!(
                 "{name}:{}\n",
                 Vec::from_iter(value.split_ascii_whitespace()).join(" ")
             )
         }));
+        let query = query.encode(|name| name != "X-Amz-Signature");
         let (method, signed) = (&head.method, names.join(";"));
         let (scope, time) = self.scope.clone().unwrap_or_default();
         let mut paths = vec![
