@@ -36,6 +36,34 @@ pub(crate) fn tune(command: &QsfsCommand) {
         let taken = unsafe { libc::mallopt(option, value) };
         debug_assert_eq!(taken, 1, "mallopt knows its options");
     }
+    if let QsfsCommand::S3(_) = command {
+        std::thread::spawn(return_free_pages);
+    }
+}
+
+/// Returns the free pages amid the arena to the kernel while the process is large. After many stalled requests, they
+/// are a quarter of a gateway's memory.
+#[cfg(target_env = "gnu")]
+fn return_free_pages() {
+    const LOOK_EVERY: std::time::Duration = std::time::Duration::from_millis(250);
+    const LARGE_KIB: u64 = 320 << 10;
+    let resident_kib = || {
+        let status = std::fs::read_to_string("/proc/self/status").ok()?;
+        let line = status
+            .lines()
+            .find_map(|line| line.strip_prefix("VmRSS:"))?;
+        line.split_whitespace().next()?.parse::<u64>().ok()
+    };
+    while let Some(kib) = resident_kib() {
+        if kib > LARGE_KIB {
+            #[expect(unsafe_code, reason = "malloc_trim has no safe wrapper")]
+            // SAFETY: it takes the allocator's locks, and touches only free memory.
+            unsafe {
+                libc::malloc_trim(0);
+            }
+        }
+        std::thread::sleep(LOOK_EVERY);
+    }
 }
 
 /// Other C libraries are not configured.

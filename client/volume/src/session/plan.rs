@@ -115,7 +115,7 @@ impl SessionPlan<'_> {
             session.fetcher.set_shared();
             if sharing.saves_memory {
                 let limit = &session.local().datafile_bytes_max;
-                limit.store(SAVING_DATAFILE_BYTES, std::sync::atomic::Ordering::Relaxed);
+                limit.store(SAVING_DATAFILE_BYTES, Ordering::Relaxed);
             }
             session.follow_rolled_back_key(&view.volume)?;
         }
