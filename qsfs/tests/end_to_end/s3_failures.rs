@@ -216,7 +216,7 @@ fn the_bytes_of_photos_are_pushed_once() {
     for photo in 0..PHOTOS {
         let bytes = if photo < 2 { 7 * MIB } else { MIB + 4_096 };
         let body = object_bytes(photo, bytes);
-        let client = &clients[photo as usize % 2];
+        let client = &clients[usize::from(photo % 2 == 1)];
         let mut request = client
             .begin("PUT", &format!("bucket/{photo}"), &[], &body)
             .unwrap();

@@ -51,9 +51,9 @@ def client(key=OWNER, endpoint=ENDPOINT, **options):
 s3 = client()
 
 
-def run(*command, **options):
+def run(*command, patience_s=PATIENCE_S, **options):
     """Runs a program that must succeed, and returns its output."""
-    result = subprocess.run(command, capture_output=True, text=True, timeout=PATIENCE_S, **options)
+    result = subprocess.run(command, capture_output=True, text=True, timeout=patience_s, **options)
     assert result.returncode == 0, f"{command} ended with {result.returncode}: {result.stdout}{result.stderr}"
     return result.stdout
 

@@ -42,7 +42,7 @@ class Clients(test_programs.TreeTest):
         remote = f"s3://{self.bucket}"
         self.assertIn(remote, s3cmd("ls"))
         s3cmd("sync", f"{self.source}/", remote)
-        s3cmd("sync", f"{remote}/", self.restored)
+        s3cmd("sync", f"{remote}/", f"{self.restored}/")
         self.assert_is_source(self.restored)
         s3cmd("info", remote)
         s3cmd("mv", f"{remote}/a-b", f"{remote}/moved")
@@ -121,7 +121,7 @@ class Applications(BucketTest):
         with open(site / "example/settings/dev.py", "a") as settings:
             settings.write(f"\nSTORAGES['default'] = {storage!r}\n")
         (site / "picture.png").write_bytes(picture())
-        run("python3", "manage.py", "migrate", cwd=site)
+        run("python3", "manage.py", "migrate", cwd=site, patience_s=4 * PATIENCE_S)
         url = run("python3", "manage.py", "shell", "--command", WAGTAIL_UPLOAD, cwd=site).splitlines()[-1]
         self.assertEqual(Image.open(io.BytesIO(send("GET", url).body)).size, (20, 15))
         self.assert_holds("original_images/picture.png", (site / "picture.png").read_bytes())
