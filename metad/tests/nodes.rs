@@ -392,10 +392,10 @@ impl Nodes {
         let states = until("the nodes come to rest", async || {
             let states: Vec<_> = self.nodes.iter().map(Node::state).collect();
             // A leader may have written an entry of its own meanwhile.
-            states
-                .iter()
-                .all(|(applied, _)| *applied == states[0].0)
-                .then_some(states)
+            match states.iter().all(|(applied, _)| *applied == states[0].0) {
+                true => Ok(states),
+                false => Err(self.picture()),
+            }
         })
         .await;
         assert!(states.iter().all(|(_, hash)| *hash == states[0].1));

@@ -152,6 +152,8 @@ struct StateMachineInner {
     flushing: AtomicBool,
     /// The snapshot that was read completely and verified.
     verified: Mutex<Option<PathBuf>>,
+    /// Held while a snapshot is written or verified, because a new snapshot replaces the files of the others.
+    building: Mutex<()>,
     /// The error of a background flush, for the next apply.
     flush_error: Mutex<Option<StateMachineError>>,
     changed: tokio::sync::watch::Sender<u64>,
@@ -198,6 +200,7 @@ impl StateMachine {
                 changed_keys: Mutex::new(None),
                 flushing: AtomicBool::new(false),
                 verified: Mutex::new(None),
+                building: Mutex::new(()),
                 flush_error: Mutex::new(None),
                 changed: tokio::sync::watch::Sender::new(applied),
                 change_log: ChangeLog::new(applied),

@@ -34,6 +34,12 @@ async fn blocking<T: Send + 'static>(
 impl StateMachine {
     /// Writes a snapshot while entries are applied, and makes the snapshot and the state durable.
     pub fn build(&self) -> Result<std::path::PathBuf, StateMachineError> {
+        let _building = self.shared.building.lock();
+        self.build_alone()
+    }
+
+    /// As [`Self::build`], for a caller that holds the lock `building`.
+    fn build_alone(&self) -> Result<std::path::PathBuf, StateMachineError> {
         let path = self.copy(|meta, page| {
             snapshot::write(&*self.shared.env.media, &self.shared.dir, meta, page)
         })?;
@@ -117,24 +123,37 @@ impl StateMachine {
     fn verified_snapshot(&self) -> Result<Option<Snapshot<TypeConfig>>, StateMachineError> {
         let env = &self.shared.env;
         let media = &*env.media;
+        // Applies wait for this call, so it does not wait for a build in the usual case.
+        if let Some(snapshot) = self.open_verified() {
+            return Ok(Some(snapshot));
+        }
+        let _building = self.shared.building.lock();
+        if let Some(snapshot) = self.open_verified() {
+            return Ok(Some(snapshot));
+        }
         let Some(mut path) = snapshot::newest(media, &self.shared.dir)? else {
             return Ok(None);
         };
-        let known = self.shared.verified.lock().clone();
-        if known.as_ref() != Some(&path) {
-            match snapshot::read_rows(media, &path, |_| Ok(())) {
-                Err(error @ StateMachineError::Snapshot { .. }) => {
-                    tracing::error!(%error, "a snapshot is damaged; writing a new one from the state");
-                    media
-                        .remove(&path)
-                        .map_err(StateMachineError::io("remove", &path))?;
-                    path = self.build()?;
-                }
-                read => drop(read?),
+        match snapshot::read_rows(media, &path, |_| Ok(())) {
+            Err(error @ StateMachineError::Snapshot { .. }) => {
+                tracing::error!(%error, "a snapshot is damaged; writing a new one from the state");
+                media
+                    .remove(&path)
+                    .map_err(StateMachineError::io("remove", &path))?;
+                path = self.build_alone()?;
             }
-            *self.shared.verified.lock() = Some(path.clone());
+            read => drop(read?),
         }
+        *self.shared.verified.lock() = Some(path.clone());
         snapshot::as_snapshot(env, &path).map(Some)
+    }
+
+    /// Opens the newest snapshot if it is known to be sound. That fails if a build has just replaced it.
+    fn open_verified(&self) -> Option<Snapshot<TypeConfig>> {
+        let env = &self.shared.env;
+        let newest = snapshot::newest(&*env.media, &self.shared.dir).ok()??;
+        let is_verified = self.shared.verified.lock().as_ref() == Some(&newest);
+        is_verified.then(|| snapshot::as_snapshot(env, &newest).ok())?
     }
 
     /// Flushes rows from memory while entries are applied. The next apply reports an error.
@@ -157,7 +176,8 @@ impl RaftSnapshotBuilder<TypeConfig> for StateMachine {
     async fn build_snapshot(&mut self) -> Result<Snapshot<TypeConfig>, StorageError> {
         let machine = self.clone();
         blocking(self, move || {
-            let path = machine.build()?;
+            let _building = machine.shared.building.lock();
+            let path = machine.build_alone()?;
             snapshot::as_snapshot(&machine.shared.env, &path)
         })
         .await
@@ -225,5 +245,27 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot<TypeConfig>>, StorageError> {
         let machine = self.clone();
         blocking(self, move || machine.verified_snapshot()).await
+    }
+}
+
+#[cfg(test)]
+#[expect(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use super::*;
+
+    /// Both wrote the same temporary file, and the loser stopped the leader with a storage error.
+    #[test]
+    fn a_damaged_snapshot_is_replaced_while_another_is_built() {
+        let dir = tempfile::tempdir().unwrap();
+        let machine = StateMachine::open(dir.path()).unwrap();
+        let path = machine.build().unwrap();
+        for _ in 0..20 {
+            std::fs::write(&path, "damaged").unwrap();
+            machine.doubt_snapshot();
+            std::thread::scope(|scope| {
+                scope.spawn(|| machine.build().unwrap());
+                assert!(machine.verified_snapshot().unwrap().is_some());
+            });
+        }
     }
 }
