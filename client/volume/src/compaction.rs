@@ -315,7 +315,7 @@ impl Compaction {
             // A datafile without live bytes needs no copying.
             .filter(|datafile| datafile.live_bytes > 0)
             .collect();
-        let datafile_bytes = self.local.datafile_bytes();
+        let datafile_bytes = self.local.usual_datafile_bytes();
         let store = &self.volume_store;
         let mut chosen = match store.space().filter(|_| store.is_retained()) {
             Some(space) => choose_retained(

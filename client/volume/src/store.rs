@@ -231,7 +231,12 @@ impl LocalStore {
     /// backlog must stay small.
     pub(crate) fn datafile_bytes(&self) -> u64 {
         let own_max = self.datafile_bytes_max.load(Ordering::Relaxed);
-        let setting = self.settings().datafile_bytes.min(own_max);
+        self.usual_datafile_bytes().min(own_max)
+    }
+
+    /// As [`Self::datafile_bytes`], without the limit of this process, which says nothing about what is small.
+    pub(crate) fn usual_datafile_bytes(&self) -> u64 {
+        let setting = self.settings().datafile_bytes;
         let most = self.backlog.datafile_bytes_max();
         // With whole groups, the large reads of a file that continues in the next datafile each touch one group.
         let group = u64::from(qsfs_zstor::codec::CHUNK_BYTES);
