@@ -12,7 +12,9 @@ use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// How long the old process may take to finish its requests, to sync its disk and to renew its lease.
+/// How long the old process may take to send its writes over a slow link. It gives up by itself when they stall.
+const STATE_MAX: Duration = Duration::from_secs(24 * 3600);
+/// How long the old process may then take to stop.
 const ANSWER_MAX: Duration = Duration::from_secs(300);
 
 /// Makes the process of a running mount stop, and returns the mount for [`crate::run::RunOptions::inherited`]. Check
@@ -54,7 +56,7 @@ pub fn take_mount_as(
     })?;
     let terms = MountTerms::new(mounted.path(), options, flags, is_shared);
     channel.send(&ReplaceMessage::Request(terms), &[])?;
-    let (state, descriptors) = match channel.receive(ANSWER_MAX)? {
+    let (state, descriptors) = match channel.receive(STATE_MAX)? {
         (ReplaceMessage::State(state), descriptors) => (state, descriptors),
         (ReplaceMessage::Refused(why), _) => return Err(ReplaceError::Refused(why)),
         _ => return Err(unexpected().into()),
