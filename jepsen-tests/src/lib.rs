@@ -42,6 +42,8 @@ pub mod lab;
 pub mod life;
 pub mod losses;
 pub mod metad;
+#[doc(hidden)]
+pub mod moosefs;
 mod order_search;
 pub mod process;
 pub mod requirements;

@@ -4,7 +4,7 @@
 //! has no background work left. Nothing is deleted before the last group, because freeing space is such work.
 
 use crate::cluster::{Cluster, USUAL_INTERVALS};
-use crate::moosefs::MooseFs;
+use crate::moosefs;
 use crate::system::System;
 use crate::table::ComparisonTable;
 use crate::{Wanted, everyday, files};
@@ -44,7 +44,7 @@ pub(crate) fn run(root: &Path, wanted: &Wanted) -> Result<String> {
     let moose = if wanted.moosefs.join("usr/sbin/mfsmaster").exists()
         && nix::unistd::geteuid().is_root()
     {
-        Some(MooseFs::start(&wanted.moosefs, &root.join("moosefs"))?)
+        Some(moosefs::start(&wanted.moosefs, &root.join("moosefs"))?)
     } else {
         eprintln!(
             "skipped: MooseFS needs root, and `tools/bench-moosefs DIR` followed by --moosefs DIR"
