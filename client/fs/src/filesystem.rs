@@ -21,6 +21,7 @@ mod in_use;
 mod names;
 pub(crate) mod objects;
 mod open_files;
+mod owned_trees;
 mod paths;
 mod quota_moves;
 mod quotas;
@@ -114,6 +115,11 @@ pub enum FsError {
     /// The mount is a follower, or another writer took over.
     #[error("read-only: {0}")]
     ReadOnly(&'static str),
+    /// A shared mount owns the tree with this root, and must give it up first.
+    #[error(
+        "a mount with --write-behind has not sent all its changes of these files yet; try again"
+    )]
+    Owned(Ino),
     /// The operation does not fit the state of the namespace.
     #[error(transparent)]
     Apply(#[from] ApplyError),
@@ -142,6 +148,7 @@ impl FsError {
             Self::NotPermitted(_) => ErrorKind::NotPermitted,
             Self::NoAccess(_) => ErrorKind::AccessDenied,
             Self::ReadOnly(_) => ErrorKind::ReadOnly,
+            Self::Owned(_) => ErrorKind::Busy,
             Self::Apply(error) => error.kind(),
             Self::Store(error) => error.kind(),
             Self::Namespace(error) => error.kind(),
@@ -404,6 +411,7 @@ impl FileSystem {
                 // Check again under the lock, because a handover may have begun.
                 self.writable()?;
                 let mut together: ActionGroup = plan(found)?.into();
+                self.settle_ownership(found, &mut together)?;
                 together.also.extend(sharing::note_result(&together.action));
                 for action in std::iter::once(&together.action).chain(&together.also) {
                     flags::check(found, action)?;

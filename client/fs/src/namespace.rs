@@ -19,12 +19,14 @@ pub mod copies;
 mod edits;
 mod extent_hints;
 pub(crate) mod extents;
+pub(crate) mod feed;
 pub(crate) mod fragments;
 mod history;
 mod losses;
 mod members;
 mod observer;
 pub(crate) mod operation;
+pub(crate) mod owners;
 mod plan_context;
 mod quotas;
 mod read;
@@ -240,6 +242,8 @@ pub struct Namespace {
     listener: OnceLock<Arc<dyn OperationListener>>,
     edit_log: edits::EditLog,
     loss_log: losses::LossLog,
+    feed: Mutex<Option<feed::Feed>>,
+    owners: Mutex<Arc<owners::Owners>>,
 }
 
 impl std::fmt::Debug for Namespace {
@@ -286,6 +290,8 @@ impl Namespace {
             listener: OnceLock::new(),
             edit_log: edits::EditLog::default(),
             loss_log: losses::LossLog::default(),
+            feed: Mutex::default(),
+            owners: Mutex::default(),
         };
         match meta {
             Some(meta) => namespace.set_meta(meta)?,
@@ -314,6 +320,7 @@ impl Namespace {
     fn set_meta(&self, meta: MetaRow) -> Result<(), NamespaceError> {
         let (latest, quotas) = {
             let view = self.table.view();
+            *self.owners.lock() = Arc::new(owners::read(&view)?);
             let latest = snapshots::newest_snapshot(&view, u64::MAX)?;
             (latest, view.last(b"q", b"r")?.is_some())
         };
@@ -404,6 +411,8 @@ impl Namespace {
         self.observed(ReplayStep::Operation(&operation), || {
             self.tell_listener(&operation, record);
             self.note_edits(&operation, &changes);
+            self.note_owners(&changes);
+            self.note_in_feed(&operation);
             self.table.commit(changes);
             Ok(())
         })?;
@@ -434,8 +443,11 @@ impl Namespace {
         let mut next = *meta;
         apply::apply(&mut draft, &mut next, &operation)?;
         // Limits are checked only here, not during replay, because the journal holds only accepted operations. A
-        // restore may always bring back what a snapshot had.
-        if next.quotas && !matches!(operation.action, Action::ContinueRestore) {
+        // restore may always bring back what a snapshot had, and a queued operation was accepted before the quota.
+        if next.quotas
+            && !matches!(operation.action, Action::ContinueRestore)
+            && !operation.is_queued()
+        {
             quotas::check_limits(&draft)?;
         }
         let changes = draft.finish();
@@ -443,6 +455,8 @@ impl Namespace {
         journal(&record)?;
         self.tell_listener(&operation, &record);
         self.note_edits(&operation, &changes);
+        self.note_owners(&changes);
+        self.note_in_feed(&operation);
         self.note_losses(&operation, &changes);
         self.table.commit(changes);
         *meta = next;

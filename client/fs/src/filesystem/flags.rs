@@ -117,6 +117,8 @@ pub(super) fn check(plan: &PlanContext<'_, '_>, action: &Action) -> Result<(), F
         | Action::BeginTerm { .. }
         | Action::SetMember { .. }
         | Action::NoteResult { .. }
+        | Action::OwnTree { .. }
+        | Action::ReleaseTree { .. }
         | Action::SetKeepRule { .. }
         | Action::BeginRestore { .. }
         | Action::ContinueRestore

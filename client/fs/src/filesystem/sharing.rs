@@ -93,6 +93,7 @@ impl FileSystem {
     ) -> Result<(), FsError> {
         let _naming = self.writes.read();
         self.writable()?;
+        self.check_owner(ino)?;
         let size = self.getattr(ino)?.size;
         let (offsets, end) = place(ranges, size);
         let mut bytes_beyond_end = 0;

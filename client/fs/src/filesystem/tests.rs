@@ -7,6 +7,7 @@ mod holes;
 mod joins;
 mod losses;
 mod model;
+mod owned_trees;
 mod paths;
 mod quotas;
 mod scenarios;

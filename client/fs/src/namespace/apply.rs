@@ -22,7 +22,7 @@ use super::rows::{
 };
 use super::snapshots::SNAPSHOT_NUMBER_MAX;
 use super::table::{Draft, ReadRows, TableError};
-use super::{extents, history, members};
+use super::{extents, history, members, owners};
 use qsfs_types::ErrorKind;
 use qsfs_zstor::id::DatafileId;
 use std::ops::ControlFlow;
@@ -184,7 +184,10 @@ pub(super) fn apply(draft: &mut Draft<'_>, meta: &mut MetaRow, operation: &Opera
     }
     meta.format = meta.format.max(operation.version());
     meta.applied_sequence = operation.sequence;
-    meta.clock = meta.clock.max(operation.time);
+    // The clock of another machine may be ahead.
+    if !operation.is_queued() {
+        meta.clock = meta.clock.max(operation.time);
+    }
     draft.put(rows::META_KEY.to_vec(), meta.encode());
     Ok(())
 }
@@ -254,6 +257,17 @@ impl Application<'_, '_> {
             Action::NoteResult { call, result } => {
                 members::note_result(self.draft, *call, *result);
                 Ok(())
+            }
+            &Action::OwnTree {
+                root,
+                mount,
+                inodes,
+            } => {
+                let tree = owners::OwnedTree { root, mount };
+                owners::reserve(self.draft, self.meta, tree, inodes)
+            }
+            Action::ReleaseTree { root } => {
+                Ok(owners::release(self.draft, |tree| tree.root == *root)?)
             }
             Action::BeginTerm { term } => {
                 self.draft.put(rows::TERM_KEY.to_vec(), rows::encode(term));
@@ -360,7 +374,7 @@ impl Application<'_, '_> {
         else {
             return Err(ApplyError::Inconsistent("not a create"));
         };
-        if ino.0 < self.meta.next_ino {
+        if ino.0 < self.meta.next_ino && !self.is_reserved(ino)? {
             return Err(ApplyError::Inconsistent("inode number used before"));
         }
         // Higher numbers are reserved for files in snapshots.
@@ -380,12 +394,18 @@ impl Application<'_, '_> {
             target: target.clone(),
             ..Inode::new(mode, (uid, gid), self.time)
         };
-        self.meta.next_ino = ino.0 + 1;
+        self.meta.next_ino = self.meta.next_ino.max(ino.0 + 1);
         self.meta.inodes += 1;
         self.put_inode(ino, &inode);
         self.put_entry(parent, name, ino.0, inode.kind());
         self.inherit_quota(ino, parent)?;
         self.touch_directory(parent, 1, i32::from(is_dir))
+    }
+
+    /// Whether the owner of a tree may give this number to a new inode.
+    fn is_reserved(&self, ino: Ino) -> Result<bool, ApplyError> {
+        Ok(owners::read(self.draft)?.of(ino).is_some()
+            && self.draft.get(&inode_key(ino))?.is_none())
     }
 
     fn link(&mut self, ino: Ino, parent: Ino, name: &[u8]) -> Outcome {

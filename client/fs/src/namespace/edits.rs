@@ -108,6 +108,7 @@ impl Namespace {
 
     /// Notes that a checkpoint is about to replace all rows. The caller holds the lock of the operations.
     pub(super) fn note_replacement(&self) {
+        self.break_feed();
         if let Some(edits) = self.edit_log.edits.lock().as_mut() {
             *edits = Edits::incomplete();
             self.edit_log.added.notify_one();

@@ -54,6 +54,7 @@ pub(super) fn set(
         draft.put(mount_key(mount), rows::encode(record));
         return Ok(());
     }
+    super::owners::release(draft, |tree| tree.mount == mount)?;
     let mut keys = vec![mount_key(mount)];
     let end = [result_key(mount, u8::MAX), vec![0]].concat();
     draft.scan(&result_key(mount, 0), &end, &mut |key, _| {

@@ -46,7 +46,7 @@ impl Namespace {
     /// Tells the observer about an operation that was executed for a shared mount. Like a replayed operation, it may
     /// come from another machine.
     pub(super) fn observe_forwarded(&self, operation: &Operation) {
-        if matches!(operation.also.last(), Some(Action::NoteResult { .. })) {
+        if (operation.also.iter()).any(|action| matches!(action, Action::NoteResult { .. })) {
             self.observe_after(ReplayStep::Operation(operation));
         }
     }

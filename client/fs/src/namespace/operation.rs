@@ -10,6 +10,7 @@
 //! refuse.
 
 use super::members::{CallId, MemberRecord, MountId};
+use super::owners::QUEUE_SLOT;
 use super::terms::WriterTerm;
 use crate::store_api::DataExtent;
 use qsfs_zstor::id::DatafileId;
@@ -17,7 +18,7 @@ use serde::{Deserialize, Serialize};
 
 /// Highest version of records that can be read and written.
 pub const RECORD_VERSION: u8 = 6;
-/// First version in which extents can be joined.
+/// First version in which extents can be joined, and shared mounts can own trees.
 pub(super) const FORMAT_JOIN: u8 = 6;
 /// First version with shared mounts, and with several writes in one operation.
 const FORMAT_SHARED: u8 = 5;
@@ -120,7 +121,7 @@ pub enum Action {
         parent: Ino,
         /// New name.
         name: Vec<u8>,
-        /// New inode number, greater than all earlier numbers.
+        /// New inode number, greater than all earlier numbers unless [`Action::OwnTree`] has reserved it.
         ino: Ino,
         /// Type and permission bits (`st_mode`).
         mode: u32,
@@ -350,7 +351,7 @@ pub enum Action {
     SetMember {
         /// The shared mount.
         mount: MountId,
-        /// The new record. `None` removes the mount together with the results of its calls.
+        /// The new record. `None` removes the mount together with its trees and the results of its calls.
         record: Option<MemberRecord>,
     },
     /// Records that the other actions of this operation carry out a call of a shared mount. Requires format version 5.
@@ -369,6 +370,21 @@ pub enum Action {
     JoinExtents {
         /// The part of the file.
         range: FileRange,
+    },
+    /// Makes a shared mount the owner of the inode that this operation has created, or gives the owner of a tree more
+    /// inode numbers. Requires format version 6.
+    OwnTree {
+        /// The first inode of the tree.
+        root: Ino,
+        /// The mount that alone may change the tree.
+        mount: MountId,
+        /// How many inode numbers are reserved for new files in the tree.
+        inodes: u32,
+    },
+    /// Ends the ownership of a tree. Requires format version 6.
+    ReleaseTree {
+        /// The first inode of the tree.
+        root: Ino,
     },
 }
 
@@ -447,7 +463,9 @@ impl Action {
             Self::SetMember { .. } | Self::NoteResult { .. } | Self::BeginTerm { .. } => {
                 FORMAT_SHARED
             }
-            Self::JoinExtents { .. } => FORMAT_JOIN,
+            Self::JoinExtents { .. } | Self::OwnTree { .. } | Self::ReleaseTree { .. } => {
+                FORMAT_JOIN
+            }
             Self::SetFlags { .. } | Self::Share { .. } => FORMAT_GROUPS,
             // An ACL needs the newer format, because older versions of qsfs would keep the ACL but not update it
             // together with the mode.
@@ -505,12 +523,18 @@ impl Operation {
     pub fn version(&self) -> u8 {
         if self.also.is_empty() {
             self.action.version()
-        } else if self.also.iter().any(|more| !more.extents().is_empty()) {
-            FORMAT_SHARED
         } else {
-            let actions = self.actions().map(Action::version);
-            actions.fold(FORMAT_GROUPS, u8::max)
+            let lowest = match self.also.iter().any(|more| !more.extents().is_empty()) {
+                true => FORMAT_SHARED,
+                false => FORMAT_GROUPS,
+            };
+            self.actions().map(Action::version).fold(lowest, u8::max)
         }
+    }
+
+    /// Whether the owner of a tree has answered this operation before it was sent to the leading mount.
+    pub(super) fn is_queued(&self) -> bool {
+        matches!(self.also.last(), Some(Action::NoteResult { call, .. }) if call.slot == QUEUE_SLOT)
     }
 
     /// Encodes the record in the lowest possible version.

@@ -7,7 +7,7 @@ use super::rows::{
 };
 use super::snapshots::rows_at;
 use super::table::{Draft, ReadRows};
-use super::{ApplyError, Attributes, extents};
+use super::{ApplyError, Attributes, MemberRecord, MemberRole, MountId, extents};
 use std::ops::ControlFlow;
 
 /// Reads the namespace while an operation is planned. No other operation runs in the meantime.
@@ -44,6 +44,12 @@ impl<'a, 'd> PlanContext<'a, 'd> {
     /// Returns the attributes of an inode, or `None` if the inode does not exist.
     pub(crate) fn attributes(&self, ino: Ino) -> Result<Option<Attributes>, ApplyError> {
         Ok(self.inode(ino)?.map(|inode| Attributes::new(ino, &inode)))
+    }
+
+    /// Whether this shared mount has joined, and has neither left nor expired.
+    pub(crate) fn is_member(&self, mount: MountId) -> Result<bool, ApplyError> {
+        let record: Option<MemberRecord> = self.draft.get_as(&rows::mount_key(mount))?;
+        Ok(record.is_some_and(|record| record.role != MemberRole::Expired))
     }
 
     /// Parent of a directory; `None` for the root.

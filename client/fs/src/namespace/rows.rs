@@ -28,6 +28,7 @@
 //! v                         name of the hidden directory with the snapshots
 //! w <mount:8>               shared mount (`members.rs`)
 //! a <mount:8> <slot:1>      number and result of the last call of a shared mount in this slot
+//! b                         the trees that shared mounts own (`owners.rs`)
 //! y                         term of the newest writer (`terms.rs`)
 //! ```
 
@@ -57,6 +58,9 @@ pub(super) const RESTORE_KEY: &[u8] = b"r";
 
 /// Key of the row with the name of the hidden directory that shows the snapshots.
 pub(super) const SNAPSHOT_DIRECTORY_KEY: &[u8] = b"v";
+
+/// Key of the row with the trees that shared mounts own.
+pub(super) const OWNERS_KEY: &[u8] = b"b";
 
 /// Key of the term of the newest writer.
 pub(super) const TERM_KEY: &[u8] = b"y";

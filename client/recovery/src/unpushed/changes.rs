@@ -83,6 +83,8 @@ impl JournalChanges {
             | Action::BeginTerm { .. }
             | Action::SetMember { .. }
             | Action::NoteResult { .. }
+            | Action::OwnTree { .. }
+            | Action::ReleaseTree { .. }
             | Action::SetKeepRule { .. }
             | Action::BeginRestore { .. }
             | Action::ContinueRestore

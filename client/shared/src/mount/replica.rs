@@ -126,6 +126,8 @@ impl Replica {
                 | Action::LeaveQuota { .. }
                 | Action::BeginTerm { .. }
                 | Action::SetMember { .. }
+                | Action::OwnTree { .. }
+                | Action::ReleaseTree { .. }
                 | Action::NoteResult { .. } => {}
             }
         }
