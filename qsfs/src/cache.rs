@@ -12,6 +12,8 @@ use clap::Subcommand;
 use qsfs_admin::status_text::{shared, tail};
 use qsfs_volume::cache::ReadCacheStatus;
 use qsfs_volume::control::{Client, Evicted, PinList, Report, requests};
+use qsfs_volume::internal::stranded_trees;
+use qsfs_volume::store::layout::StateDir;
 use serde_json::json;
 use std::path::{Path, PathBuf};
 
@@ -115,6 +117,12 @@ fn status(
             cache["pinned"] = json!(pinned);
         }
         cache["kept_aside"] = serde_json::to_value(&kept)?;
+        cache["stranded_trees"] = json!(
+            stranded_trees(&StateDir::new(state_dir))
+                .iter()
+                .map(|tree| tree.to_string_lossy())
+                .collect::<Vec<_>>()
+        );
         return print_json("cache", &cache);
     }
     let mut text = report.map(describe).unwrap_or_default();

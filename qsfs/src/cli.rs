@@ -118,6 +118,8 @@ pub(crate) enum QsfsCommand {
     S3(S3Command),
     /// Push now, and wait until everything written before is committed
     Sync(sync::SyncArguments),
+    /// Print the paths that change below a directory, also through other machines
+    Watch(crate::watch::WatchArguments),
     /// Show or change the upload and download limits of a running mount, and how much data may wait to be pushed
     Limit(limit::LimitArguments),
     /// Make, list, compare, restore and remove snapshots
@@ -292,6 +294,7 @@ impl QsfsCommand {
             Self::Umount(_)
             | Self::UmountHelper(_)
             | Self::Sync(_)
+            | Self::Watch(_)
             | Self::Limit(_)
             | Self::Quota(_)
             | Self::Info(_)
@@ -338,6 +341,7 @@ pub(crate) async fn run(arguments: Cli) -> anyhow::Result<u8> {
         QsfsCommand::UmountHelper(arguments) => return umount::helper::run(&arguments).await,
         QsfsCommand::S3(command) => s3::run(command, cluster).await?,
         QsfsCommand::Sync(arguments) => sync::run(&arguments).await?,
+        QsfsCommand::Watch(arguments) => crate::watch::run(&arguments).await?,
         QsfsCommand::Limit(arguments) => limit::run(&arguments).await?,
         QsfsCommand::Snapshot(command) => snapshot::run(&command, cluster).await?,
         QsfsCommand::History(arguments) => history::run(&arguments, cluster).await?,

@@ -53,6 +53,7 @@ mod units;
 mod version;
 mod volume;
 mod volume_access;
+mod watch;
 mod web;
 mod write_back;
 mod zdb;

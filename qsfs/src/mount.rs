@@ -74,14 +74,21 @@ pub(crate) struct MountArguments {
     /// synced
     #[arg(long)]
     leader_async: bool,
+    /// With --shared: answer changes in new directories and files at local speed, and send them later; the loss of this
+    /// machine can then lose what was not synced
+    #[arg(long)]
+    write_behind: bool,
+    /// With --shared: never become the leading mount
+    #[arg(long)]
+    never_lead: bool,
     #[command(flatten)]
     tail: tail::TailArguments,
     #[command(flatten)]
     limits: LimitOptions,
     /// Mount options as for mount(8): ro (follow the writer), relatime, allow_other, allow_root, nodev, nosuid,
     /// noexec, nosymfollow, sync, nosnapdir (hide .snapshots), allow_offline (mount without the cluster if need be),
-    /// retained (VOLUME@NAME never means a snapshot), shared, leader_async, writeback (merge small writes), noopen
-    /// (open files without a request), upload_limit=RATE, remount, …
+    /// retained (VOLUME@NAME never means a snapshot), shared, leader_async, write_behind, never_lead, writeback (merge
+    /// small writes), noopen (open files without a request), upload_limit=RATE, remount, …
     #[arg(short, value_name = "OPTION,…", value_delimiter = ',', value_parser = options::check)]
     options: Vec<String>,
     /// Limit on the written and fetched data that is kept on the local disk
@@ -180,6 +187,8 @@ fn parsed_options(arguments: &MountArguments) -> ParsedOptions {
     let given = ParsedOptions {
         shared: arguments.shared,
         leader_async: arguments.leader_async,
+        write_behind: arguments.write_behind,
+        never_lead: arguments.never_lead,
         ..ParsedOptions::default()
     };
     given.with(&arguments.options)
@@ -190,9 +199,17 @@ fn sharing(arguments: &MountArguments) -> Result<Option<SharedOptions>, CommandE
     let parsed = parsed_options(arguments);
     let tail = arguments.tail.options();
     let why = if !parsed.shared {
-        match parsed.leader_async {
-            true => "--leader-async is an option of shared mounts; add --shared",
-            false => return Ok(None),
+        match parsed {
+            ParsedOptions {
+                leader_async: true, ..
+            } => "--leader-async is an option of shared mounts; add --shared",
+            ParsedOptions {
+                write_behind: true, ..
+            } => "--write-behind is an option of shared mounts; add --shared",
+            ParsedOptions {
+                never_lead: true, ..
+            } => "--never-lead is an option of shared mounts; add --shared",
+            _ => return Ok(None),
         }
     } else if parsed.read_only == Some(true) || arguments.source.snapshot.is_some() {
         "a shared mount is writable; leave out --shared for -o ro, a snapshot or a retained state"
@@ -206,6 +223,8 @@ fn sharing(arguments: &MountArguments) -> Result<Option<SharedOptions>, CommandE
     } else {
         let mut options = SharedOptions::default();
         options.leader_async = parsed.leader_async;
+        options.write_behind = parsed.write_behind;
+        options.never_leads = parsed.never_lead;
         return Ok(Some(options));
     };
     Err(CommandError::new(ErrorKind::Usage, why))
@@ -517,6 +536,8 @@ fn foreground_command(
     command.args(arguments.replace.then_some("--replace"));
     command.args(arguments.shared.then_some("--shared"));
     command.args(arguments.leader_async.then_some("--leader-async"));
+    command.args(arguments.write_behind.then_some("--write-behind"));
+    command.args(arguments.never_lead.then_some("--never-lead"));
     if !arguments.options.is_empty() {
         command.args(["-o", &arguments.options.join(",")]);
     }

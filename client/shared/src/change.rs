@@ -153,6 +153,19 @@ impl Change {
         }
     }
 
+    /// Returns the inodes that this change is made in or on, as far as it names them.
+    pub(crate) fn targets(&self) -> Vec<Ino> {
+        match self {
+            Self::Create { parent, .. }
+            | Self::Unlink { parent, .. }
+            | Self::Rmdir { parent, .. } => vec![*parent],
+            Self::Link { ino, parent, .. } => vec![*parent, *ino],
+            Self::Rename { from, to, .. } => vec![from.0, to.0],
+            Self::Copy { to, .. } => vec![to.0],
+            _ => self.files(),
+        }
+    }
+
     /// Carries out the change so that at most one operation records its result. Returns the number of a new inode or of
     /// the copied bytes, and otherwise 0.
     #[doc(hidden)]

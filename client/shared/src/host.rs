@@ -7,6 +7,7 @@ use qsfs_fs::store_api::{DataExtent, StoreError};
 use qsfs_zstor::id::{ClientId, DatafileId, Epoch, VolumeId};
 use qsfs_zstor::key::VolumeKey;
 use std::io;
+use std::path::PathBuf;
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::watch;
@@ -66,6 +67,33 @@ pub struct StagedData {
     pub protection: Box<dyn Send + Sync>,
 }
 
+/// The local directories of write-behind.
+#[derive(Debug, Clone)]
+pub struct QueuePlace {
+    /// Exists only while the mount has a queue.
+    pub queue: PathBuf,
+    /// Gets a directory for each tree whose queued work is stranded.
+    pub aside: PathBuf,
+}
+
+/// What limits the queue of write-behind.
+#[derive(Debug, Clone, Copy)]
+pub struct QueueLimits {
+    /// How much may wait to be sent.
+    pub at_risk: AtRiskLimit,
+    /// The space that the local disk can still give.
+    pub disk_bytes: u64,
+}
+
+/// How much data may wait to be sent.
+#[derive(Debug, Clone, Copy)]
+pub enum AtRiskLimit {
+    /// What the link carries in this time.
+    Time(Duration),
+    /// This many bytes.
+    Bytes(u64),
+}
+
 /// The volume of one shared mount, and its way to the other mounts.
 #[async_trait]
 pub trait SharedHost: Send + Sync + 'static {
@@ -111,4 +139,31 @@ pub trait SharedHost: Send + Sync + 'static {
 
     /// Carries out a command that another mount has sent with [`crate::SharedMount::command`], and returns its output.
     async fn run_command(&self, command: Bytes) -> Bytes;
+
+    /// Whether no mount of version 0.7.0 runs, which knows neither owned trees nor offers to lead.
+    #[doc(hidden)]
+    async fn are_all_mounts_recent(&self) -> bool {
+        false
+    }
+
+    /// Returns how many bytes per second this machine can send to other locations, if that can be measured.
+    #[doc(hidden)]
+    async fn measure_uplink(&self) -> Option<u64> {
+        None
+    }
+
+    /// Returns where the queue of write-behind is kept. Without a place, the mount owns no trees.
+    #[doc(hidden)]
+    fn queue_place(&self) -> Option<QueuePlace> {
+        None
+    }
+
+    /// Returns how long that queue may become. Blocking.
+    #[doc(hidden)]
+    fn queue_limits(&self) -> QueueLimits {
+        QueueLimits {
+            at_risk: AtRiskLimit::Bytes(u64::MAX),
+            disk_bytes: u64::MAX,
+        }
+    }
 }

@@ -7,6 +7,7 @@ mod calls;
 mod lock_queue;
 mod members;
 mod orphans;
+mod owned_trees;
 mod serving;
 mod settlement;
 mod workload;
@@ -51,6 +52,8 @@ pub(crate) struct Leader {
     records_due: watch::Sender<()>,
     /// Notified when a mount has reported its open files, or is no member any more.
     reported: Notify,
+    /// Notified when queued operations have been carried out, or a tree may have been given up.
+    trees_changed: Notify,
     stopped: CancellationToken,
 }
 
@@ -66,6 +69,8 @@ struct LeaderState {
     /// When files without a name were last removed. It is `Duration::MAX` during a removal.
     reaped_at: Option<Duration>,
     last_link: u64,
+    /// The last operation before this leader began, if another mount that is still a member has handed over to it.
+    chosen_at: Option<u64>,
 }
 
 /// The leader's end of the link to a mount.
@@ -126,6 +131,7 @@ impl Leader {
             settled: watch::Sender::default(),
             records_due: watch::Sender::default(),
             reported: Notify::new(),
+            trees_changed: Notify::new(),
             stopped: CancellationToken::new(),
         };
         crate::blocking(|| leader.take_over_members(lease.was_handed_over))?;

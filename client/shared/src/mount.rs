@@ -8,10 +8,13 @@ mod locking;
 mod names;
 mod programs;
 mod publishing;
+mod recalls;
 mod replica;
 mod space_waits;
 mod standing;
 mod suspension;
+mod uploads;
+mod write_behind;
 mod write_buffer;
 mod writes;
 
@@ -19,6 +22,7 @@ pub use files::{FileHandle, SavedHandle};
 pub use programs::{Processes, on_behalf_of};
 pub use replica::Subject;
 pub use suspension::SuspendedMount;
+pub use write_behind::STRANDED_PREFIX;
 pub use writes::{WRITE_BYTES_MAX, WriteMode};
 
 use crate::error::SharedError;
@@ -38,6 +42,7 @@ use qsfs_fs::namespace::{MountId, Operation, OperationListener};
 use qsfs_types::api::SharedReport;
 use qsfs_types::clock::millis;
 use qsfs_zstor::id::ClientId;
+use recalls::RecallWaits;
 use replica::Replica;
 use space_waits::SpaceWaits;
 use standing::Obstacle;
@@ -45,6 +50,7 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 use tokio::sync::{Notify, Semaphore};
 use tokio_util::sync::CancellationToken;
+use write_behind::WriteBehind;
 
 /// The limit on the written bytes that are not settled. Further writes wait.
 const BUFFERED_BYTES_MAX: usize = 128 << 20;
@@ -64,6 +70,12 @@ pub struct SharedOptions {
     /// Halves the buffers for writes, and makes smaller datafiles, for a process that needs memory for other things.
     #[doc(hidden)]
     pub saves_memory: bool,
+    /// Changes in new directories and files are answered at once, and sent to the leader later.
+    #[doc(hidden)]
+    pub write_behind: bool,
+    /// The mount never takes the lease of the volume.
+    #[doc(hidden)]
+    pub never_leads: bool,
 }
 
 impl SharedOptions {
@@ -109,6 +121,8 @@ pub struct SharedMount {
     processes: OnceLock<Box<dyn Processes>>,
     space_waits: SpaceWaits,
     slots: CallSlots,
+    write_behind: WriteBehind,
+    recall_waits: RecallWaits,
     /// One permit for each byte that may still be buffered.
     buffer_room: Arc<Semaphore>,
 }
@@ -172,6 +186,8 @@ impl SharedMount {
             processes: OnceLock::new(),
             space_waits: SpaceWaits::default(),
             slots: CallSlots::default(),
+            write_behind: WriteBehind::default(),
+            recall_waits: RecallWaits::default(),
             buffer_room: Arc::new(Semaphore::new(options.buffered_bytes_max())),
         })
     }
@@ -192,7 +208,9 @@ impl SharedMount {
         let serving = async {
             tokio::join!(
                 self.follow_leadership(&filesystem, &recent),
-                self.apply_settled(&filesystem)
+                self.apply_settled(&filesystem),
+                self.send_queue(),
+                self.keep_trees()
             )
         };
         stop.run_until_cancelled(serving).await;
@@ -295,7 +313,10 @@ impl SharedMount {
     pub async fn leave(self: &Arc<Self>) -> Result<()> {
         let flushed = self.flush_all().await;
         let link = self.update(|state| state.contact.leave());
-        if let Some(link) = link {
+        // A mount that leaves loses its trees, in which the next mount on this machine could go on.
+        if self.remove_sent_queue()
+            && let Some(link) = link
+        {
             let _ = tokio::time::timeout(LEAVE_WAIT_MAX, link.ask(Request::Leave)).await;
         }
         flushed
@@ -313,7 +334,9 @@ impl SharedMount {
         let problem = state
             .contact
             .problem(now)
-            .or_else(|| state.replica.stall(now));
+            .or_else(|| state.replica.stall(now))
+            .or_else(|| self.write_behind.problem())
+            .or_else(|| self.recall_waits.problem());
         let round_trip = state.contact.round_trip;
         let leader = state.leader.clone();
         drop(state);
@@ -326,7 +349,8 @@ impl SharedMount {
                 millis(round_trip)
             },
             buffered_bytes: (self.options.buffered_bytes_max()
-                - self.buffer_room.available_permits()) as u64,
+                - self.buffer_room.available_permits()) as u64
+                + self.queue_backlog().0,
             lock_waits: leader.map(|leader| leader.lock_waits()).unwrap_or_default(),
         }
     }

@@ -1,5 +1,6 @@
 //! The messages between a mount and the leader. A change of their encoding needs a new `LINK_VERSION`. A new
 //! request does not, if its sender copes with a leader that ends the link instead of answering.
+//! Messages that version 0.7.0 lacks are sent only when no mount of that version runs.
 //!
 //! A *link* consists of one connection for each [`Lane`]. It ends as soon as one of them fails, and the mount
 //! then repeats its unanswered requests on a new link.
@@ -9,7 +10,7 @@ use crate::host::Lane;
 use crate::locks::FileLock;
 use bytes::Bytes;
 use qsfs_fs::filesystem::WriteRange;
-use qsfs_fs::namespace::{Ino, MountId, Time};
+use qsfs_fs::namespace::{Action, Ino, MountId, Time};
 use qsfs_zstor::id::{ClientId, DatafileId};
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
@@ -18,6 +19,8 @@ use std::time::Duration;
 pub(crate) const UPLOAD_BYTES_MAX: usize = 17 << 20;
 /// The greatest number of written bytes that a call carries on the control connection.
 const CONTROL_BYTES_MAX: usize = 16 << 10;
+/// The usual length of a queued operation without its data.
+const QUEUED_OPERATION_BYTES: usize = 50;
 /// An idle bulk connection carries a message this often, so that the leader notices when it fails.
 pub(crate) const BULK_KEEPALIVE: Duration = Duration::from_secs(3);
 /// The greatest number of bytes in one read from the leader.
@@ -44,6 +47,17 @@ pub(crate) enum ToLeader {
     Cancel(u64),
     /// The mount has noted this grant, and would reclaim the lock on its next link.
     Holds(FileLock),
+    Offer(LeadOffer),
+}
+
+/// How well a mount would serve as the leader.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum LeadOffer {
+    #[default]
+    Unmeasured,
+    /// The mount can send this many bytes per second to other locations.
+    Uplink(u64),
+    Never,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -93,6 +107,31 @@ pub(crate) enum Request {
     Leave,
     /// The process of the mount is replaced. The mount has given up its read lease, and keeps its locks.
     Pause,
+    /// As [`Self::Call`], for a change that must follow operations in the queue of the mount.
+    CallBehind {
+        slot: u8,
+        number: u64,
+        call: Call,
+        order: QueueOrder,
+    },
+    /// Asks the owners to give up these trees. The answer is [`Answer::Owned`] if that takes more than a moment.
+    Recall(Vec<Ino>, ExpiredOwner),
+}
+
+/// What a recall does with the tree of a mount that has expired.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum ExpiredOwner {
+    KeepsTree,
+    LosesTree,
+}
+
+/// What must happen before a call is carried out.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct QueueOrder {
+    /// The queue is carried out up to this position.
+    pub(crate) position: u64,
+    /// Then the mount gives up these trees.
+    pub(crate) released: Vec<Ino>,
 }
 
 impl Request {
@@ -100,18 +139,7 @@ impl Request {
     pub(crate) fn lane(&self) -> Lane {
         let bytes = match self {
             Self::Stage(_) | Self::Read { .. } => return Lane::Bulk,
-            Self::Call {
-                call:
-                    Call::Write(Write {
-                        data: WriteData::Inline(data),
-                        ..
-                    }),
-                ..
-            } => data.len(),
-            Self::Call {
-                call: Call::Change { change, .. },
-                ..
-            } => change.content_bytes(),
+            Self::Call { call, .. } | Self::CallBehind { call, .. } => call.bulk_bytes(),
             _ => 0,
         };
         if bytes > CONTROL_BYTES_MAX {
@@ -124,8 +152,68 @@ impl Request {
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) enum Call {
-    Change { change: Change, uid: u32, gid: u32 },
+    Change {
+        change: Change,
+        uid: u32,
+        gid: u32,
+    },
     Write(Write),
+    /// As [`Self::Change`], and the mount asks to own the inode that the change creates.
+    CreateTree {
+        change: Change,
+        uid: u32,
+        gid: u32,
+    },
+    /// Asks for more inode numbers for a tree.
+    Reserve {
+        root: Ino,
+        inodes: u32,
+    },
+    /// Its slot and number mean nothing, because each operation has a position.
+    Queued(QueuedOperations),
+    /// Only the [`QueueOrder`] of the request matters.
+    Nothing,
+}
+
+impl Call {
+    /// Returns about how many bytes the call carries besides names and attributes.
+    fn bulk_bytes(&self) -> usize {
+        let inline = |data: &WriteData| match data {
+            WriteData::Inline(data) => data.len(),
+            WriteData::Staged(_) => 0,
+        };
+        match self {
+            Self::Write(write) => inline(&write.data),
+            Self::Change { change, .. } => change.content_bytes(),
+            Self::Queued(queued) => {
+                inline(&queued.data) + queued.operations.len() * QUEUED_OPERATION_BYTES
+            }
+            Self::CreateTree { .. } | Self::Reserve { .. } | Self::Nothing => 0,
+        }
+    }
+}
+
+/// Operations in trees that the mount owns, which programs have been told of already.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct QueuedOperations {
+    /// The position of the operation before the first.
+    pub(crate) after: u64,
+    pub(crate) operations: Vec<QueuedOperation>,
+    /// One part for each operation that writes.
+    pub(crate) data: WriteData,
+    /// The number of staged parts that belong to earlier calls.
+    pub(crate) skipped_parts: usize,
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct QueuedOperation {
+    pub(crate) position: u64,
+    pub(crate) root: Ino,
+    pub(crate) time: Time,
+    /// None at all if the operation is stranded. Only the first can be a write, which gets its extents from the leader.
+    pub(crate) actions: Vec<Action>,
+    /// The length of the write, or 0.
+    pub(crate) bytes: u32,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -169,6 +257,8 @@ pub(crate) enum ToMount {
     Pong(Duration),
     /// The answer to the request with this number.
     Reply(u64, Reply),
+    /// Another mount waits for the tree with this root.
+    Recall(Ino),
 }
 
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
@@ -226,6 +316,10 @@ pub(crate) enum Answer {
     Granted(FileLock),
     /// This lock stands in the way. Its process id is 0 if it belongs to another mount.
     Conflict(FileLock),
+    /// The mount on the machine with this name must give up the tree with this root first.
+    Owned(Ino, String),
+    /// The queued operations in the tree with this root, or else in all trees, can never be carried out.
+    Lost(Option<Ino>),
 }
 
 impl Answer {

@@ -14,6 +14,15 @@ pub enum SeededBug {
     ForgetsLocks,
     /// A mount answers reads without a read lease, and without waiting for changes that it has heard of.
     ReadsStale,
+    /// `fsync` does not wait for the queue of write-behind.
+    #[doc(hidden)]
+    SyncsEarly,
+    /// A change outside of the owned trees overtakes the queue.
+    #[doc(hidden)]
+    OvertakesQueue,
+    /// The leader carries out queued operations again when they are sent again.
+    #[doc(hidden)]
+    RepeatsQueue,
 }
 
 #[cfg(feature = "seeded-bugs")]

@@ -25,6 +25,11 @@ pub trait VolumeCalls: Clone + Send + Sync + 'static {
     /// Returns the filesystem as it is now, even if that may be outdated.
     fn filesystem(&self) -> Option<Arc<FileSystem>>;
 
+    /// As [`Self::filesystem`], but returns the filesystem that has the newest state of this inode.
+    fn filesystem_of(&self, _ino: Ino) -> Option<Arc<FileSystem>> {
+        self.filesystem()
+    }
+
     /// Returns the filesystem for one read, once it may be read. By then it shows all changes of the subject.
     fn readable(&self, subject: Option<Subject<'_>>) -> impl Pending<Arc<FileSystem>>;
 
@@ -91,6 +96,10 @@ impl VolumeCalls for Arc<SharedMount> {
 
     fn filesystem(&self) -> Option<Arc<FileSystem>> {
         SharedMount::filesystem(self)
+    }
+
+    fn filesystem_of(&self, ino: Ino) -> Option<Arc<FileSystem>> {
+        SharedMount::filesystem_of(self, ino)
     }
 
     fn readable(&self, subject: Option<Subject<'_>>) -> impl Pending<Arc<FileSystem>> {

@@ -10,6 +10,7 @@ mod path;
 mod pins;
 pub mod requests;
 pub mod server;
+pub(crate) mod watch;
 
 use crate::access_keys::{AccessKey, AccessKeyAction};
 pub use crate::backlog::{BacklogStatus, MaxAtRisk};
@@ -123,6 +124,17 @@ pub enum Request {
     AccessKeys {
         /// What to change.
         action: AccessKeyAction,
+    },
+    /// Wait for changes below a directory, and list their paths.
+    #[doc(hidden)]
+    Watch {
+        /// Path relative to the root of the mount.
+        #[serde(with = "path")]
+        path: PathBuf,
+        /// The position of an earlier answer. Without it, the answer has only a position.
+        since: Option<String>,
+        /// Whether the answer waits a few seconds for a change.
+        waits: bool,
     },
 }
 
@@ -498,6 +510,9 @@ pub enum Answer {
         /// All keys, without their secrets.
         keys: Vec<AccessKey>,
     },
+    /// The answer to [`Request::Watch`].
+    #[doc(hidden)]
+    Watched(watch::WatchedPaths),
 }
 
 /// One line of an answer.

@@ -1,4 +1,8 @@
 //! What the other crates of QSFS need from this one. It is not offered to other programs, and may change at any time.
 
+pub mod probe;
+
 pub use crate::compaction::limit::CompactionLimit;
+pub use crate::control::watch::{WatchedChange, WatchedPath, WatchedPaths};
+pub use crate::stranded::queued::stranded_trees;
 pub use crate::volume::unshared::{UnsharedCalls, UnsharedFile};

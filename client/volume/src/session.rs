@@ -280,6 +280,10 @@ impl Session {
         let status = pusher.as_ref().map(Pusher::status).unwrap_or_default();
         let client = self.mount.client_report();
         let counters = self.fetcher.counters();
+        let (queued_bytes, queued_for) = self
+            .shared_mount()
+            .map(|mount| mount.queue_backlog())
+            .unwrap_or_default();
         Report {
             volume: self.volume.name.to_string(),
             mountpoint: PathBuf::new(),
@@ -291,8 +295,8 @@ impl Session {
             epoch: self.epoch().0,
             fenced_by: self.local().fenced().map(|epoch| epoch.0),
             head: status.head.datafile.0,
-            at_risk_bytes: client.at_risk_bytes,
-            at_risk_age_s: client.at_risk_age_s,
+            at_risk_bytes: client.at_risk_bytes + queued_bytes,
+            at_risk_age_s: client.at_risk_age_s.max(queued_for.as_secs()),
             datafiles_waiting: status.waiting.len() as u64,
             below_policy: status.below_policy.len() as u64,
             push_blocked: client.push_blocked,

@@ -4,6 +4,8 @@
 //! the report current automatically. The functions here also serve state directories without a mount. All but
 //! [`report`] block.
 
+pub(crate) mod queued;
+
 use crate::cluster::Cluster;
 use crate::error::MountError;
 use crate::lease::host_name;
@@ -61,7 +63,9 @@ pub(crate) fn find_kept_aside(
             return Ok(Some(describe(dir, kept.epoch, true)));
         }
     }
-    Ok(None)
+    // These belong to no epoch.
+    let has_trees = !queued::stranded_trees(dir).is_empty();
+    Ok(has_trees.then(|| describe(dir, Epoch::default(), true)))
 }
 
 /// Deletes what was kept aside from the epochs that this term covers. Apart from changes that were never answered, it
@@ -84,7 +88,10 @@ pub(crate) fn remove_covered(
 /// Whether the next mount of a state directory has changes to push, unless another writer has taken over.
 pub fn has_unpushed(dir: &StateDir) -> Result<bool, MountError> {
     let mut names = local_names(&disk(), dir)?.into_iter();
-    Ok(names.any(|name| name.stream == Stream::Meta && name.stage != Stage::Pushed))
+    Ok(
+        names.any(|name| name.stream == Stream::Meta && name.stage != Stage::Pushed)
+            || queued::has_queue(dir),
+    )
 }
 
 /// Returns the changes of a state directory that are neither committed nor exported. No mount may be writing to the

@@ -14,6 +14,7 @@ mod report;
 mod retained;
 mod shared;
 pub(crate) mod unshared;
+mod watchers;
 mod write_retry;
 
 pub use frontend::{DetachError, Frontend};
@@ -180,6 +181,7 @@ impl Volume {
         })?;
         let serving = stop.child_token();
         let handler = ControlHandler {
+            watchers: watchers::Watchers::default(),
             session: Arc::clone(&self.session),
             frontend: Arc::clone(&frontend),
             pins: self.session.start_pins(),

@@ -27,6 +27,9 @@ pub(crate) struct Mounts {
     pub(crate) cache_bytes: u64,
 }
 
+/// The mount options that only shared mounts accept.
+const SHARED_OPTIONS: [&str; 3] = ["leader_async", "write_behind", "never_lead"];
+
 /// A volume that is or was staged.
 pub(crate) struct StagedVolume {
     pub(crate) request: csi::NodeStageVolumeRequest,
@@ -170,6 +173,9 @@ impl Mounts {
     async fn mount(&self, volume: &StagedVolume, arguments: &[&str]) -> Result<()> {
         let capability = volume.request.volume_capability.clone().unwrap_or_default();
         let mut options = capability.mount.clone().unwrap_or_default().mount_flags;
+        // One storage class can serve claims of all access modes.
+        options
+            .retain(|option| is_shared(&capability) || !SHARED_OPTIONS.contains(&option.as_str()));
         options.push("allow_other".into());
         options.extend(is_read_only(&capability).then(|| "ro".into()));
         options.extend(is_shared(&capability).then(|| "shared".into()));

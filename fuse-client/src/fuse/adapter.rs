@@ -31,7 +31,7 @@ use kernel::KernelChecks;
 use kind::{LockRequest, LookupReply, MountKind, Name, Position};
 use qsfs_fs::filesystem::{AttributeChange, Caller, FileSystem, NewMode, is_acl};
 use qsfs_fs::namespace::{Attributes, Ino, Time};
-use qsfs_shared::internal::{Subject, VolumeCalls};
+use qsfs_shared::internal::{Pending, Subject, VolumeCalls};
 use qsfs_shared::{Change, FileLock, LockFamily, NewFile};
 use serving::{Outcome, Serving, operation};
 use std::ffi::OsStr;
@@ -69,7 +69,11 @@ impl<K: MountKind> Adapter<K> {
 
     /// Returns the attributes of a file without waiting for other machines.
     fn known_attributes(&self, file: INodeNo) -> Option<Attributes> {
-        FileSystem::getattr(&*self.kind.calls().filesystem()?, K::ino(file)).ok()
+        FileSystem::getattr(
+            &*self.kind.calls().filesystem_of(K::ino(file))?,
+            K::ino(file),
+        )
+        .ok()
     }
 
     /// Whether the file may have the set-user-id or set-group-id bit.
@@ -115,6 +119,11 @@ async fn readable_at_once(calls: &impl VolumeCalls) -> Outcome<Arc<FileSystem>> 
         Some(filesystem) => Ok(filesystem),
         None => calls.readable(None).await,
     }
+}
+
+/// Returns the filesystem for a read of an inode that need not wait for the changes of other machines.
+fn readable_for(calls: &impl VolumeCalls, ino: Ino) -> impl Pending<Arc<FileSystem>> {
+    calls.readable(Some(Subject::Owner(ino)))
 }
 
 fn make_change<K: MountKind>(serving: Serving<'_, K, ReplyEmpty>, change: Change) {
@@ -303,7 +312,11 @@ impl<K: MountKind> Filesystem for Adapter<K> {
     fn readlink(&self, request: &Request, file: INodeNo, reply: ReplyData) {
         self.serve(request, operation!("readlink"), file, reply)
             .run(
-                async move |kind| Ok(kind.calls().readable(None).await?.readlink(K::ino(file))?),
+                async move |kind| {
+                    Ok(readable_for(kind.calls(), K::ino(file))
+                        .await?
+                        .readlink(K::ino(file))?)
+                },
                 |_, reply, target| reply.data(&target),
             );
     }
@@ -570,10 +583,7 @@ impl<K: MountKind> Filesystem for Adapter<K> {
 
     fn opendir(&self, request: &Request, file: INodeNo, flags: OpenFlags, reply: ReplyOpen) {
         self.serve(request, operation!("opendir"), file, reply).run(
-            async move |kind| {
-                kind.prepare_listing(file, flags)?;
-                Ok(kind.calls().readable(None).await?.opendir(K::ino(file))?)
-            },
+            async move |kind| kind.open_listing(file, flags).await,
             |_, reply, handle| reply.opened(FileHandle(handle), FopenFlags::empty()),
         );
     }
@@ -591,10 +601,9 @@ impl<K: MountKind> Filesystem for Adapter<K> {
             handle,
             offset,
         };
-        let listed = (offset == 0).then_some(Subject::Listing(K::ino(file)));
         self.serve(request, operation!("readdir"), file, reply).run(
-            async move |kind| kind.calls().readable(listed).await,
-            move |kind, reply, filesystem| answers::reply_listing(kind, &filesystem, at, reply),
+            async move |kind| kind.listing(at).await,
+            move |_, reply, listing| answers::reply_listing(&listing, K::ino(file), offset, reply),
         );
     }
 
@@ -624,9 +633,7 @@ impl<K: MountKind> Filesystem for Adapter<K> {
         reply: ReplyEmpty,
     ) {
         let serving = self.serve(request, operation!("releasedir"), file, reply);
-        if let Some(filesystem) = self.kind.calls().filesystem() {
-            filesystem.releasedir(handle.0);
-        }
+        self.kind.close_listing(handle);
         serving.reply.ok();
     }
 
@@ -708,7 +715,7 @@ impl<K: MountKind> Filesystem for Adapter<K> {
             let filesystem = match ino {
                 Ino::ROOT if let Some(value) = kind.root_xattr(&name) => return Ok(value),
                 Ino::ROOT => readable_at_once(kind.calls()).await?,
-                _ => kind.calls().readable(None).await?,
+                _ => readable_for(kind.calls(), ino).await?,
             };
             Ok(filesystem.getxattr(ino, &name)?)
         };
@@ -722,7 +729,11 @@ impl<K: MountKind> Filesystem for Adapter<K> {
         let thread = self.parts.caller_ids.of(request);
         self.serve(request, operation!("listxattr"), file, reply)
             .run(
-                async move |kind| Ok(kind.calls().readable(None).await?.listxattr(K::ino(file))?),
+                async move |kind| {
+                    Ok(readable_for(kind.calls(), K::ino(file))
+                        .await?
+                        .listxattr(K::ino(file))?)
+                },
                 move |_, reply, names| {
                     answers::reply_xattr(&readable_xattrs(names, thread), size, reply)
                 },

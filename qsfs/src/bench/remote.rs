@@ -5,7 +5,6 @@
 
 use super::results::LocationRoundTrip;
 use super::workloads::TimedWork;
-use crate::doctor::links::round_trip;
 use anyhow::Context as _;
 use futures::future::{join_all, try_join_all};
 use futures::{StreamExt as _, stream};
@@ -14,6 +13,7 @@ use qsfs_volume::backends::{Backends, ZdbConnector};
 use qsfs_volume::cluster::Cluster;
 use qsfs_volume::control::{FileInfo, Report};
 use qsfs_volume::fetch::Fetcher;
+use qsfs_volume::internal::probe::round_trip;
 use qsfs_volume::store::layout::StateDir;
 use qsfs_zstor::id::{ClientId, DatafileId, LocationName};
 use std::collections::BTreeMap;

@@ -235,7 +235,9 @@ fn written_ms(changed: &ChangedFile) -> u64 {
 }
 
 fn show(found: &[EpochExport], state: &StateDir, target: Option<&Path>) -> anyhow::Result<()> {
-    if found.is_empty() {
+    if let Some(trees) = super::fenced_data::render_trees(state) {
+        print(&trees)?;
+    } else if found.is_empty() {
         return print("nothing to export: no unpushed data was left behind here\n");
     }
     for EpochExport {

@@ -10,7 +10,9 @@ const GROUPS: [(&str, &[&str]); 7] = [
     ),
     (
         "Volumes and mounts",
-        &["volume", "cache", "quota", "limit", "info", "gc", "s3"],
+        &[
+            "volume", "cache", "quota", "limit", "info", "watch", "gc", "s3",
+        ],
     ),
     (
         "Setting up",

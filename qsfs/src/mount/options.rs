@@ -8,8 +8,8 @@ use std::path::Path;
 /// The options that have an effect, as the error for an unknown option lists them.
 const KNOWN: &str = "ro, rw, noatime, relatime, strictatime, nodiratime, lazytime, allow_other, allow_root, dev, \
                      nodev, suid, nosuid, exec, noexec, sync, async, dirsync, nosymfollow, nosnapdir, remount, \
-                     allow_offline, retained, shared, leader_async, writeback, noopen, max_read=BYTES, \
-                     upload_limit=RATE, download_limit=RATE, max_at_risk=LIMIT, compaction_limit=RATE";
+                     allow_offline, retained, shared, leader_async, write_behind, never_lead, writeback, noopen, \
+                     max_read=BYTES, upload_limit=RATE, download_limit=RATE, max_at_risk=LIMIT, compaction_limit=RATE";
 
 /// Options that need no action here: mount(8) or systemd carries them out, or they describe what every mount does.
 const HANDLED_ELSEWHERE: [&str; 11] = [
@@ -80,6 +80,10 @@ pub(crate) struct ParsedOptions {
     pub(crate) shared: bool,
     /// See [`qsfs_shared::SharedOptions::leader_async`].
     pub(crate) leader_async: bool,
+    /// See [`qsfs_shared::SharedOptions::write_behind`].
+    pub(crate) write_behind: bool,
+    /// See [`qsfs_shared::SharedOptions::never_leads`].
+    pub(crate) never_lead: bool,
     pub(crate) flags: MountFlags,
     pub(crate) more_flags: MoreMountFlags,
 }
@@ -137,6 +141,8 @@ impl ParsedOptions {
             ("retained", "") => self.retained = true,
             ("shared", "") => self.shared = true,
             ("leader_async", "") => self.leader_async = true,
+            ("write_behind", "") => self.write_behind = true,
+            ("never_lead", "") => self.never_lead = true,
             ("writeback", "") => more.writeback = true,
             ("noopen", "") => more.noopen = true,
             ("allow_other", "") => flags.access = Access::Everybody,
@@ -186,6 +192,8 @@ mod tests {
             retained: false,
             shared: false,
             leader_async: false,
+            write_behind: false,
+            never_lead: false,
             flags: MountFlags {
                 access: Access::Everybody,
                 relatime: true,

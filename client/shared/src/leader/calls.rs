@@ -2,11 +2,13 @@
 
 use super::{Leader, MemberLink};
 use crate::blocking;
+use crate::change::Change;
 use crate::host::{DatafileState, StagedData};
-use crate::protocol::{Answer, Call, READ_BYTES_MAX, Reply, Write, WriteData};
+use crate::protocol::{Answer, Call, QueueOrder, READ_BYTES_MAX, Reply, Write, WriteData};
 use crate::seeded_bugs::SeededBug;
 use crate::space::space_patience;
 use qsfs_fs::filesystem::{Caller, FsError};
+use qsfs_fs::internal::OwnedTree;
 use qsfs_fs::namespace::{CallId, Time};
 use qsfs_fs::store_api::StoreError;
 use qsfs_types::ErrorKind;
@@ -31,11 +33,11 @@ impl Leader {
         &self,
         link: u64,
         id: (u8, u64),
-        call: &Call,
+        (call, order): (&Call, Option<&QueueOrder>),
         is_awaited: bool,
     ) -> Option<Reply> {
         let link = self.link_of(self.own, link)?;
-        let answer = self.execute(&link, id, call).await;
+        let answer = self.execute(&link, id, call, order).await;
         if is_awaited {
             self.settle_now();
         }
@@ -49,7 +51,13 @@ impl Leader {
         link: &MemberLink,
         (slot, number): (u8, u64),
         call: &Call,
+        order: Option<&QueueOrder>,
     ) -> Answer {
+        if let Some(order) = order
+            && !self.until_queue_reaches(link, order.position).await
+        {
+            return Answer::Again;
+        }
         let _executing = self.executing.lock().await;
         if !self.has_lease()
             || self
@@ -65,6 +73,12 @@ impl Leader {
         };
         let begun = self.host.now();
         let outcome = blocking(|| {
+            if let Some(order) = order {
+                self.release_trees(link.mount, &order.released)?;
+            }
+            if let Call::Queued(queued) = call {
+                return self.run_queued(link, queued);
+            }
             let namespace = self.filesystem.namespace();
             let is_new = namespace
                 .last_result(id)?
@@ -76,29 +90,36 @@ impl Leader {
             let result = namespace
                 .last_result(id)?
                 .filter(|(last, _)| *last == number);
-            Ok(result.map_or(0, |(_, result)| result))
+            Ok(Answer::Done(result.map_or(0, |(_, result)| result)))
         });
         // The lease is checked again, because a refusal may be outdated if another leader has taken over.
         match outcome {
             _ if !self.has_lease() => Answer::Again,
-            Ok(result) => Answer::Done(result),
+            Ok(answer) => answer,
             Err(error) => self.refusal(&error, begun),
         }
     }
 
     fn run_call(&self, link: &MemberLink, call: &Call) -> Result<(), FsError> {
-        match call {
-            Call::Change { change, uid, gid } => change
-                .run(
-                    &self.filesystem,
-                    Caller {
-                        uid: *uid,
-                        gid: *gid,
-                        now: Time::now(),
-                    },
-                )
-                .map(drop),
-            Call::Write(write) => self.write(link, write),
+        let (filesystem, mount, now) = (&self.filesystem, link.mount, Time::now());
+        let run =
+            |change: &Change, uid, gid| change.run(filesystem, Caller { uid, gid, now }).map(drop);
+        match *call {
+            Call::Change {
+                ref change,
+                uid,
+                gid,
+            } => run(change, uid, gid),
+            Call::CreateTree {
+                ref change,
+                uid,
+                gid,
+            } => filesystem.for_owner(mount, || run(change, uid, gid)),
+            Call::Write(ref write) => self.write(link, write),
+            Call::Reserve { root, inodes } => {
+                filesystem.reserve_inodes(OwnedTree { root, mount }, inodes, now)
+            }
+            Call::Queued(_) | Call::Nothing => Ok(()),
         }
     }
 
@@ -208,6 +229,7 @@ impl Leader {
     /// Returns the answer for an attempt that began at `begun` and has failed.
     fn refusal(&self, error: &FsError, begun: Duration) -> Answer {
         let patience = match error {
+            FsError::Owned(root) => return self.owned(*root),
             // A handover has begun, or another leader has taken over.
             FsError::ReadOnly(_) | FsError::Store(StoreError::ReadOnly | StoreError::Fenced(_)) => {
                 return Answer::Again;
@@ -233,7 +255,10 @@ impl Leader {
 }
 
 /// Splits the data of a write into parts of these lengths.
-fn split(mut data: &[u8], lengths: impl Iterator<Item = u32>) -> Result<Vec<&[u8]>, FsError> {
+pub(super) fn split(
+    mut data: &[u8],
+    lengths: impl Iterator<Item = u32>,
+) -> Result<Vec<&[u8]>, FsError> {
     let parts = lengths.map(|length| {
         data.split_off(..length as usize)
             .filter(|part| !part.is_empty())

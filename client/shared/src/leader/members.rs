@@ -1,7 +1,7 @@
 //! The mounts that the leader serves: how they join, get read leases, expire and leave.
 
 use super::{LOOK_EVERY, Leader, MemberLink};
-use crate::protocol::{Hello, OpenOrphans, Refusal, ToMount, Welcome};
+use crate::protocol::{Hello, LeadOffer, OpenOrphans, Refusal, ToMount, Welcome};
 use crate::seeded_bugs::SeededBug;
 use crate::{MOUNTS_MAX, blocking};
 use parking_lot::Mutex;
@@ -21,7 +21,8 @@ const PAUSE_MAX: Duration = Duration::from_secs(120);
 /// What the leader knows about a mount that has not expired.
 #[derive(Default)]
 pub(super) struct Member {
-    joined_at: u64,
+    pub(super) joined_at: u64,
+    pub(super) offer: LeadOffer,
     pub(super) host_name: String,
     pub(super) holder: Option<ClientId>,
     /// The newest link, which may have ended. `None` until the mount has reclaimed its locks from this leader.
@@ -58,6 +59,9 @@ impl Leader {
                 MemberRole::Leads if !was_handed_over => MemberRole::Expired,
                 _ => MemberRole::Follows,
             };
+            if (record.role, role) == (MemberRole::Leads, MemberRole::Follows) {
+                self.state.lock().chosen_at = Some(self.applied());
+            }
             if role != record.role {
                 self.record_member(mount, Some(MemberRecord { role, ..record }))?;
             }
@@ -229,6 +233,7 @@ impl Leader {
         state.members.remove(&mount);
         state.locks.reset(mount, Vec::new());
         self.reported.notify_one();
+        self.trees_changed.notify_waiters();
     }
 
     /// Expires the mounts that are silent for the lifetime of a lease, and ends all links when the key is rotated.

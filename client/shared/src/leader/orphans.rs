@@ -30,7 +30,10 @@ impl Leader {
     }
 
     async fn reap_closed(&self) -> Result<(), FsError> {
-        let orphans = blocking(|| self.filesystem.namespace().orphans())?;
+        let mut orphans = blocking(|| self.filesystem.namespace().orphans())?;
+        // The owner of a tree may have queued writes to a file that it has closed.
+        let owners = self.filesystem.namespace().owners();
+        orphans.retain(|ino| owners.of(*ino).is_none());
         // A file that is linked and unlinked again meanwhile may have had a name when its mount reported.
         let changed_at = |ino: Ino| self.filesystem.getattr(ino).ok().map(|file| file.ctime);
         let orphans: Vec<_> = blocking(|| {

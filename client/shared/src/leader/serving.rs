@@ -175,6 +175,9 @@ impl Leader {
             match message {
                 ToLeader::Ping(orphans) => self.grant_read_lease(link, orphans),
                 ToLeader::KeepAlive => {}
+                ToLeader::Offer(offer) => {
+                    self.update_member(link, |member| member.offer = offer);
+                }
                 ToLeader::Received(sequence) => {
                     self.update_member(link, |member| {
                         member.received = member.received.max(sequence)
@@ -231,7 +234,7 @@ impl Leader {
     async fn handle(self: &Arc<Self>, link: &Arc<MemberLink>, number: u64, request: Request) {
         let answer = match request {
             Request::Call { slot, number, call } => {
-                let answer = self.execute(link, (slot, number), &call).await;
+                let answer = self.execute(link, (slot, number), &call, None).await;
                 self.settle_now();
                 answer
             }
@@ -254,14 +257,27 @@ impl Leader {
                 Answer::Done(0)
             }
             Request::Command(command) => {
-                let (leader, link) = (Arc::clone(self), Arc::clone(link));
-                let closed = link.closed.clone();
-                tokio::spawn(closed.run_until_cancelled_owned(async move {
-                    let output = leader.host.run_command(command).await;
-                    leader.settle_now();
-                    leader.reply(&link, number, Answer::Data(output));
-                }));
-                return;
+                return self.answer_later(link, number, async move |leader, _| {
+                    Answer::Data(leader.host.run_command(command).await)
+                });
+            }
+            // The queued operations that the call waits for may arrive after it.
+            Request::CallBehind {
+                slot,
+                number: call_number,
+                call,
+                order,
+            } => {
+                return self.answer_later(link, number, async move |leader, link| {
+                    leader
+                        .execute(&link, (slot, call_number), &call, Some(&order))
+                        .await
+                });
+            }
+            Request::Recall(roots, expired) => {
+                return self.answer_later(link, number, async move |leader, _| {
+                    leader.recall(&roots, expired).await
+                });
             }
             Request::Leave => match self.remove_member(link).await {
                 Ok(()) => Answer::Done(0),
@@ -274,6 +290,22 @@ impl Leader {
             Request::Stage(_) | Request::Read { .. } => Answer::failed(libc::EINVAL),
         };
         self.reply(link, number, answer);
+    }
+
+    /// Answers a request in a task of its own, so that the next messages need not wait for it.
+    fn answer_later<W: Future<Output = Answer> + Send + 'static>(
+        self: &Arc<Self>,
+        link: &Arc<MemberLink>,
+        number: u64,
+        work: impl FnOnce(Arc<Self>, Arc<MemberLink>) -> W,
+    ) {
+        let work = work(Arc::clone(self), Arc::clone(link));
+        let (leader, link) = (Arc::clone(self), Arc::clone(link));
+        tokio::spawn(link.closed.clone().run_until_cancelled_owned(async move {
+            let answer = work.await;
+            leader.settle_now();
+            leader.reply(&link, number, answer);
+        }));
     }
 
     /// Sends an answer that holds once all operations so far are settled.

@@ -6,7 +6,8 @@ use super::link::Link;
 use super::space_waits::Waiter;
 use super::{Result, SharedMount};
 use crate::error::SharedError;
-use crate::protocol::{Answer, Call, Reply, Request};
+use crate::protocol::{Answer, Call, ExpiredOwner, Reply, Request};
+use crate::seeded_bugs::SeededBug;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use qsfs_metrics::Histogram;
@@ -87,6 +88,21 @@ pub(super) trait PreparedCall: Send {
 
     /// Returns those with whom the call shares its deadline if there is no space.
     fn waiter(&self) -> Option<Waiter>;
+
+    /// Returns the position in the queue of write-behind that the call must follow, if `end` is that of the newest
+    /// operation.
+    fn follows(&self, end: u64) -> u64 {
+        if SeededBug::OvertakesQueue.is_seeded() {
+            0
+        } else {
+            end
+        }
+    }
+
+    /// Whether the call may overtake a queue for which the backends have no space.
+    fn may_free_space(&self) -> bool {
+        false
+    }
 }
 
 /// A change that is not a buffered write.
@@ -97,10 +113,19 @@ pub(super) struct ChangeCall<'a> {
 }
 
 impl PreparedCall for ChangeCall<'_> {
-    async fn on(&mut self, _link: &Arc<Link>) -> Result<Option<Call>> {
+    async fn on(&mut self, link: &Arc<Link>) -> Result<Option<Call>> {
         // The program may have lost a lock while the call has waited for this link.
         self.mount.check_program(self.thread)?;
-        Ok(Some(self.call.clone()))
+        Ok(Some(match self.call.clone() {
+            Call::Change { change, uid, gid } if self.mount.wants_tree(link, &change) => {
+                Call::CreateTree { change, uid, gid }
+            }
+            call => call,
+        }))
+    }
+
+    fn may_free_space(&self) -> bool {
+        matches!(&self.call, Call::Change { change, .. } if change.may_free_space())
     }
 
     fn waiter(&self) -> Option<Waiter> {
@@ -145,10 +170,32 @@ impl SharedMount {
         mut prepared: impl PreparedCall,
         witness: Option<&LockWitness>,
     ) -> Result<u64> {
+        let position = prepared.follows(self.queue_end());
+        loop {
+            // No slot is held during these two waits, which may be long.
+            self.order_behind(position, prepared.may_free_space())
+                .await?;
+            match self.call_in_slot(&mut prepared, position, witness).await? {
+                Answer::Done(result) => return Ok(result),
+                Answer::Owned(root, _) => self.recall(vec![root], ExpiredOwner::LosesTree).await?,
+                other => return Err(failure(&other)),
+            }
+        }
+    }
+
+    async fn call_in_slot(
+        &self,
+        prepared: &mut impl PreparedCall,
+        position: u64,
+        witness: Option<&LockWitness>,
+    ) -> Result<Answer> {
         let slot = self.slots.take().await;
         let begun = Instant::now();
         let mut first_forgotten = None;
         loop {
+            let order = self
+                .order_behind(position, prepared.may_free_space())
+                .await?;
             let (view, link) = self.linked().await?;
             witness.map_or(Ok(()), LockWitness::check)?;
             let forgotten = self.state.lock().contact.forgotten;
@@ -160,7 +207,8 @@ impl SharedMount {
                 continue;
             };
             let _timer = DURATIONS.start_timer();
-            let Some(Reply { sequence, answer }) = link.call((slot.index, slot.number), call).await
+            let Some(Reply { sequence, answer }) =
+                link.call((slot.index, slot.number), call, order).await
             else {
                 continue;
             };
@@ -174,10 +222,7 @@ impl SharedMount {
             } else if !self.until_visible(&view, sequence).await? {
                 continue;
             }
-            return match answer {
-                Answer::Done(result) => Ok(result),
-                other => Err(failure(&other)),
-            };
+            return Ok(answer);
         }
     }
 
@@ -195,6 +240,9 @@ impl SharedMount {
 
     /// Waits until the changes that were answered before they were settled are settled too.
     pub async fn settle_answered(&self) -> Result<()> {
+        if !SeededBug::SyncsEarly.is_seeded() {
+            self.drain_queue().await?;
+        }
         match self.has_unsettled_answers() {
             true => self.settle().await,
             false => Ok(()),

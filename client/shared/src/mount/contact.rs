@@ -126,7 +126,7 @@ pub(super) struct View {
 
 impl SharedMount {
     /// Waits until `check` has a result. It runs again after every change of the state.
-    async fn until<T>(
+    pub(super) async fn until<T>(
         &self,
         mut check: impl FnMut(&mut MountState) -> Result<Option<T>>,
     ) -> Result<T> {
@@ -141,7 +141,7 @@ impl SharedMount {
     }
 
     /// Returns the view if the mount may read now, and an error if it is of no use to wait for that.
-    fn try_view(&self, state: &mut MountState) -> Result<Option<View>> {
+    pub(super) fn try_view(&self, state: &mut MountState) -> Result<Option<View>> {
         let contact = &mut state.contact;
         let now = self.host.now();
         if let Standing::Ended(why) = &contact.standing {

@@ -205,10 +205,16 @@ impl SavedHandle {
 impl SharedMount {
     /// Opens a file with the flags of `open(2)`. The file stays until the handle is released, even without a name.
     pub async fn open(&self, ino: Ino, flags: i32) -> Result<FileHandle> {
-        let filesystem = self.view_of(Subject::File(ino)).await?.filesystem;
-        filesystem.check_open(ino, flags)?;
-        // This waits for an operation in progress, so the table of files must not be locked yet.
-        filesystem.open(ino)?;
+        // Opening waits for an operation in progress, so the table of files must not be locked yet.
+        if let Some(tree) = self.own_tree(ino).await? {
+            tree.filesystem.check_open(ino, flags)?;
+            tree.filesystem.getattr(ino)?;
+            tree.view.filesystem.open_queued(ino);
+        } else {
+            let filesystem = self.view_of(Subject::File(ino)).await?.filesystem;
+            filesystem.check_open(ino, flags)?;
+            filesystem.open(ino)?;
+        }
         let mut files = self.files.lock();
         let new = || (Arc::new(OpenFile::new(ino)), 0);
         let (file, handles) = files.entry(ino).or_insert_with(new);
@@ -323,6 +329,9 @@ impl SharedMount {
         offset: u64,
         bytes: usize,
     ) -> Result<Vec<u8>> {
+        if let Some(data) = self.read_in_tree(handle, offset, bytes).await? {
+            return Ok(data);
+        }
         // Only the leader knows where appended bytes end up.
         if handle.file.buffer.lock().has_appends() {
             self.flush_file(&handle.file).await;
@@ -414,12 +423,10 @@ impl SharedMount {
     ) -> Result<u64> {
         self.flush_file(&handle.file).await;
         let ino = handle.ino();
-        self.inspect(
-            |filesystem| match (is_mapped, filesystem.getattr(ino)?.size) {
-                (true, size) if offset < size => Ok(if what == Seek::Data { offset } else { size }),
-                _ => filesystem.seek(ino, offset, what),
-            },
-        )
-        .await
+        let filesystem = self.replica_of(Some(Subject::Owner(ino))).await?;
+        match (is_mapped, filesystem.getattr(ino)?.size) {
+            (true, size) if offset < size => Ok(if what == Seek::Data { offset } else { size }),
+            _ => Ok(filesystem.seek(ino, offset, what)?),
+        }
     }
 }

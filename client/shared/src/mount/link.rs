@@ -2,16 +2,18 @@
 
 use super::SharedMount;
 use super::standing::{Ending, Obstacle};
+use crate::blocking;
 use crate::connection::{self, Connection, ConnectionError, Receiver, Sender, Side};
 use crate::host::Lane;
 use crate::leader::Leader;
 use crate::protocol::{
-    Answer, BULK_KEEPALIVE, Call, Hello, OpenOrphans, Refusal, Reply, Request, ToLeader, ToMount,
-    Welcome,
+    Answer, BULK_KEEPALIVE, Call, Hello, LeadOffer, OpenOrphans, QueueOrder, Refusal, Reply,
+    Request, ToLeader, ToMount, Welcome,
 };
 use parking_lot::Mutex;
 use qsfs_fs::filesystem::FileSystem;
-use qsfs_fs::namespace::Operation;
+use qsfs_fs::namespace::{MemberRole, Operation};
+use qsfs_types::backoff::Backoff;
 use qsfs_zstor::id::Epoch;
 use std::collections::HashMap;
 use std::convert::Infallible;
@@ -39,6 +41,10 @@ const SILENT_ROUND_TRIPS: u32 = 4;
 const OPEN_DELAY_MAX: Duration = Duration::from_secs(1);
 /// A read lease ends earlier by `1 / DRIFT_PART` of its length, in case the clocks run at different speeds.
 const DRIFT_PART: u32 = 50;
+/// The pauses between two questions whether an older mount still runs.
+const VERSIONS_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(60));
+/// A mount measures its uplink no sooner than this after a link has begun, so that it does not disturb a failover.
+const MEASURE_AFTER: Duration = Duration::from_secs(2);
 /// The number of batches that may be uploaded and not pushed yet. With more, the upload would crowd out the push at the
 /// site of the relay, and other files would wait behind the leader's backlog.
 pub(super) const STAGING_MAX: usize = 6;
@@ -64,6 +70,8 @@ pub(super) struct Link {
     last_request: AtomicU64,
     /// Whether the mount has given up the read leases of this link. It changes under the lock of the mount's state.
     pub(super) is_paused: AtomicBool,
+    /// Whether the leader and all other mounts know of owned trees.
+    pub(super) is_recent: AtomicBool,
     pub(super) closed: CancellationToken,
 }
 
@@ -118,15 +126,36 @@ impl Link {
     }
 
     /// Has the leader carry out the call with this slot and number. Returns `None` if the link has ended.
-    pub(super) async fn call(&self, (slot, number): (u8, u64), call: Call) -> Option<Reply> {
+    pub(super) async fn call(
+        &self,
+        (slot, number): (u8, u64),
+        call: Call,
+        order: Option<QueueOrder>,
+    ) -> Option<Reply> {
         match &self.local {
             Some(leader) => {
                 leader
                     .upgrade()?
-                    .execute_own(self.number, (slot, number), &call, !self.answers_early)
+                    .execute_own(
+                        self.number,
+                        (slot, number),
+                        (&call, order.as_ref()),
+                        !self.answers_early,
+                    )
                     .await
             }
-            None => self.ask(Request::Call { slot, number, call }).await,
+            None => {
+                let request = match order {
+                    Some(order) => Request::CallBehind {
+                        slot,
+                        number,
+                        call,
+                        order,
+                    },
+                    None => Request::Call { slot, number, call },
+                };
+                self.ask(request).await
+            }
         }
     }
 
@@ -225,6 +254,7 @@ impl SharedMount {
             waiting: Mutex::default(),
             last_request: AtomicU64::default(),
             is_paused: AtomicBool::default(),
+            is_recent: filesystem.namespace().has_format_of_owners().into(),
             closed: CancellationToken::new(),
         });
         let _close = link.closed.drop_guard_ref();
@@ -242,6 +272,7 @@ impl SharedMount {
             ended = self.receive_messages(&link, receiver, (applied, &welcome), pongs) => ended,
             ended = self.ping(&link, filesystem, welcome.ttl, granted) => ended,
             ended = self.carry_bulk(&link, route, bulk_queue) => ended,
+            ended = self.make_offer(&link, filesystem) => ended,
         };
         Err(error.into())
     }
@@ -312,6 +343,7 @@ impl SharedMount {
                     self.update(|state| state.replica.note_settled(sequence));
                     self.settled.notify_one();
                 }
+                ToMount::Recall(root) => self.note_recall(root),
                 ToMount::Pong(lease) => drop(pongs.try_send(lease)),
                 ToMount::Reply(number, reply) => {
                     // The lock is noted here, so that the next link reclaims it even if its program has not run yet.
@@ -377,6 +409,37 @@ impl SharedMount {
                 .saturating_sub(now - sent);
             tokio::time::sleep(pause.max(PING_AGAIN_AFTER)).await;
         }
+    }
+
+    /// Finds out whether all mounts are recent, and then tells the leader how well this mount would lead.
+    async fn make_offer(&self, link: &Link, filesystem: &FileSystem) -> Ended {
+        let mut backoff = VERSIONS_BACKOFF;
+        while !link.is_recent.load(Ordering::Relaxed) && !self.host.are_all_mounts_recent().await {
+            tokio::time::sleep(backoff.next_pause()).await;
+        }
+        self.update(|_| link.is_recent.store(true, Ordering::Relaxed));
+        if self.options.never_leads {
+            link.send(ToLeader::Offer(LeadOffer::Never));
+            return std::future::pending().await;
+        }
+        let has_company = || {
+            let members = blocking(|| filesystem.namespace().members()).unwrap_or_default();
+            members
+                .values()
+                .filter(|member| member.role != MemberRole::Expired)
+                .count()
+                > 1
+        };
+        loop {
+            tokio::time::sleep(MEASURE_AFTER).await;
+            if has_company() {
+                break;
+            }
+        }
+        if let Some(rate) = self.host.measure_uplink().await {
+            link.send(ToLeader::Offer(LeadOffer::Uplink(rate)));
+        }
+        std::future::pending().await
     }
 
     async fn carry_bulk(

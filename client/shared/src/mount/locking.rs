@@ -56,6 +56,10 @@ impl SharedMount {
             Some(_) if !lock.exclusive => self.publish_writes(handle).await?,
             _ => {}
         }
+        let recalled = interrupted
+            .run_until_cancelled(self.recall_file(lock.ino))
+            .await;
+        recalled.ok_or(INTERRUPTED)??;
         let mode = if waits { LockMode::Wait } else { LockMode::Try };
         let reply = self.ask_for_lock(handle, lock, mode, interrupted).await?;
         match reply.answer {

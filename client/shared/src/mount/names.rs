@@ -18,12 +18,21 @@ impl SharedMount {
     /// Finds a name. The result is linearizable with the changes of all mounts, and has the size and the times of all
     /// that was closed before.
     pub async fn lookup(&self, parent: Ino, name: &[u8]) -> Result<Option<Attributes>> {
+        // Only the replica knows what lies above a tree.
+        if let Some(tree) = self.own_tree(parent).await?
+            && (parent != tree.root || name != b"..")
+        {
+            return Ok(tree.filesystem.lookup(parent, name)?);
+        }
         loop {
             let (view, Some(found)) = self.find_name(parent, name).await? else {
                 return Ok(None);
             };
+            self.recent_parents.lock().note(found.ino, parent);
+            if let Some(tree) = self.own_tree(found.ino).await? {
+                return Ok(Some(tree.filesystem.getattr(found.ino)?));
+            }
             if self.until_current(&view, Subject::File(found.ino)).await? {
-                self.recent_parents.lock().note(found.ino, parent);
                 return Ok(Some(
                     self.attributes(&view.filesystem, found.ino)
                         .unwrap_or(found),
@@ -34,7 +43,10 @@ impl SharedMount {
 
     /// As [`Self::lookup`], for a directory on the way to a file. It does not wait for changes of the attributes.
     pub async fn lookup_on_path(&self, parent: Ino, name: &[u8]) -> Result<Option<Attributes>> {
-        Ok(self.find_name(parent, name).await?.1)
+        match self.own_tree(parent).await? {
+            Some(_) => self.lookup(parent, name).await,
+            None => Ok(self.find_name(parent, name).await?.1),
+        }
     }
 
     async fn find_name(&self, parent: Ino, name: &[u8]) -> Result<(View, Option<Attributes>)> {
@@ -51,13 +63,20 @@ impl SharedMount {
 
     /// Returns the attributes of a file, including what programs here have written.
     pub async fn getattr(&self, ino: Ino) -> Result<Attributes> {
-        Ok(self.attributes(&self.view().await?.filesystem, ino)?)
+        let filesystem = self.replica_of(Some(Subject::Owner(ino))).await?;
+        Ok(self.attributes(&filesystem, ino)?)
     }
 
+    /// Returns the filesystem that has every change of the subject: the replica, unless this mount owns the subject.
     pub(crate) async fn replica_of(&self, subject: Option<Subject<'_>>) -> Result<Arc<FileSystem>> {
+        if let Some(ino) = subject.and_then(Subject::ino)
+            && let Some(tree) = self.own_tree(ino).await?
+        {
+            return Ok(tree.filesystem);
+        }
         let view = match subject {
+            None | Some(Subject::Owner(_)) => self.view().await?,
             Some(subject) => self.view_of(subject).await?,
-            None => self.view().await?,
         };
         Ok(view.filesystem)
     }
@@ -77,7 +96,7 @@ impl SharedMount {
         read: impl FnOnce(&Arc<FileSystem>) -> std::result::Result<T, FsError>,
     ) -> Result<T> {
         Ok(read(
-            &self.view_of(Subject::Listing(directory)).await?.filesystem,
+            &self.replica_of(Some(Subject::Listing(directory))).await?,
         )?)
     }
 
@@ -87,7 +106,7 @@ impl SharedMount {
         ino: Ino,
         read: impl FnOnce(&Arc<FileSystem>) -> std::result::Result<T, FsError>,
     ) -> Result<T> {
-        Ok(read(&self.view_of(Subject::File(ino)).await?.filesystem)?)
+        Ok(read(&self.replica_of(Some(Subject::File(ino))).await?)?)
     }
 
     /// As [`Self::inspect`], once the replica has every change that was answered anywhere.
@@ -106,7 +125,16 @@ impl SharedMount {
         caller: Caller,
         through: Option<&FileHandle>,
     ) -> Result<u64> {
+        if let Some(result) = self.change_in_tree(&change, caller, through).await? {
+            return Ok(result);
+        }
         self.prepare_publishing(&change).await?;
+        let new_place = match &change {
+            Change::Create { parent, name, .. } if self.options.write_behind => {
+                Some((*parent, name.clone()))
+            }
+            _ => None,
+        };
         for ino in change.files() {
             self.flush_inode(ino).await;
         }
@@ -124,10 +152,17 @@ impl SharedMount {
             },
             thread,
         };
-        match content_bytes {
-            0 => self.call(call, through.map(|handle| &handle.witness)).await,
-            bytes => self.change_with_contents(call, bytes).await,
+        let result = match content_bytes {
+            0 => {
+                self.call(call, through.map(|handle| &handle.witness))
+                    .await?
+            }
+            bytes => self.change_with_contents(call, bytes).await?,
+        };
+        if let Some(place) = new_place {
+            self.begin_tree(place, Ino(result));
         }
+        Ok(result)
     }
 
     /// Changes attributes, and returns all attributes of the file.
@@ -213,8 +248,10 @@ impl SharedMount {
             if file.kind() != libc::S_IFREG || !may_use {
                 return Err(FsError::Stale.into());
             }
-            self.inspect(|filesystem| filesystem.check_open(file.ino, flags))
-                .await?;
+            self.inspect_file(file.ino, |filesystem| {
+                filesystem.check_open(file.ino, flags)
+            })
+            .await?;
             let size = (flags & libc::O_TRUNC != 0).then_some(0);
             let file = self
                 .setattr(

@@ -31,8 +31,11 @@ struct Failure {
 
 impl FailedFiles {
     pub(super) fn add(&mut self, file: &OpenFile, errno: i32) {
-        let parent = *file.parent.lock();
-        self.0.insert(file.ino, Failure { errno, parent });
+        self.add_in(file.ino, *file.parent.lock(), errno);
+    }
+
+    pub(super) fn add_in(&mut self, ino: Ino, parent: Option<Ino>, errno: i32) {
+        self.0.insert(ino, Failure { errno, parent });
         if self.0.len() > FAILED_FILES_MAX {
             self.0.pop_first();
         }

@@ -32,9 +32,20 @@ pub enum Subject<'a> {
     File(Ino),
     /// All names and files.
     Everything,
+    /// Whether a mount owns this inode. Each read of the inode depends on that.
+    Owner(Ino),
 }
 
 impl Subject<'_> {
+    pub(super) const fn ino(self) -> Option<Ino> {
+        match self {
+            Self::Name(ino, _) | Self::Listing(ino) | Self::File(ino) | Self::Owner(ino) => {
+                Some(ino)
+            }
+            Self::Everything => None,
+        }
+    }
+
     /// Two subjects with the same hash only make a call wait without need.
     fn hashed(self) -> u64 {
         let mut hasher = DefaultHasher::new();
@@ -107,6 +118,9 @@ impl Replica {
                 | Action::RemoveXattr { ino, .. }
                 | Action::SetFlags { ino, .. }
                 | Action::Share { to: ino, .. } => self.note(Subject::File(*ino), sequence),
+                Action::OwnTree { root, .. } | Action::ReleaseTree { root } => {
+                    self.note(Subject::Owner(*root), sequence)
+                }
                 Action::CreateSnapshot { .. }
                 | Action::RemoveSnapshot { .. }
                 | Action::SetSnapshotDirectory { .. }
@@ -126,8 +140,6 @@ impl Replica {
                 | Action::LeaveQuota { .. }
                 | Action::BeginTerm { .. }
                 | Action::SetMember { .. }
-                | Action::OwnTree { .. }
-                | Action::ReleaseTree { .. }
                 | Action::NoteResult { .. } => {}
             }
         }

@@ -1,7 +1,7 @@
 //! Lets a mount in another process continue this one, with its open files and its locks.
 //!
 //! For the leader, the next mount is the same member on a new link, which reclaims its locks as after any failure of a
-//! link. Nothing that is buffered is passed on: all writes are settled first.
+//! link. Nothing that is buffered is passed on: all writes are settled first, and all trees are given up.
 
 use super::files::SavedFile;
 use super::programs::SavedLostLocks;
@@ -44,6 +44,7 @@ impl SharedMount {
     #[doc(hidden)]
     pub async fn suspend(self: &Arc<Self>) -> Result<SuspendedMount> {
         self.prepare_suspension().await?;
+        self.give_up_all_trees().await?;
         let (_, link) = self.linked().await?;
         self.update(|state| {
             link.is_paused.store(true, Ordering::Relaxed);

@@ -3,15 +3,16 @@
 //! A small batch travels with its call, and then through the tail. A large batch is uploaded first, and the leader
 //! pushes it before the call puts it into the journal. Uploads overlap, but the calls of a file keep their order.
 
-use super::calls::{ChangeCall, PreparedCall, WRITE_SLOTS, failure};
+use super::calls::{ChangeCall, PreparedCall, WRITE_SLOTS};
 use super::files::{FileHandle, LockWitness, OpenFile};
 use super::link::{Link, STAGING_MAX};
 use super::programs::calling_thread;
 use super::space_waits::Waiter;
-use super::write_buffer::{BufferedWrite, LEADER_BATCH_BYTES, SealedBatch, WriteBuffer};
+use super::uploads::Payload;
+use super::write_buffer::{BufferedWrite, SealedBatch, WriteBuffer};
 use super::{Result, SharedMount};
 use crate::error::SharedError;
-use crate::protocol::{Answer, Call, Request, ToLeader, Write, WriteData};
+use crate::protocol::{Call, Write, WriteData};
 use futures::FutureExt;
 use parking_lot::MutexGuard;
 use qsfs_fs::filesystem::{FsError, WriteRange};
@@ -32,8 +33,6 @@ const INLINE_REST_BYTES_MAX: usize = 64 << 10;
 const BYTES_PER_SLOT: usize = 64 << 10;
 /// The part of the buffers that large writes leave to small ones.
 const RESERVED_BYTES: usize = 16 << 20;
-/// The size of the messages of an upload.
-const UPLOAD_PART_BYTES: usize = 64 << 10;
 /// A batch is not uploaded while more earlier batches of its file are on their way, so that files take turns.
 const BATCHES_AHEAD_MAX: u64 = 2 * STAGING_MAX as u64;
 /// A batch takes further writes for this long, and for as long as the batch before it is on its way.
@@ -55,84 +54,20 @@ pub struct WriteMode {
     pub is_synchronous: bool,
 }
 
-/// Data that the leader has staged. Dropping this tells the leader that no call needs the data any more.
-struct Upload {
-    link: Arc<Link>,
-    number: u64,
-}
-
-impl Drop for Upload {
-    fn drop(&mut self) {
-        self.link.send(ToLeader::Cancel(self.number));
-    }
-}
-
 /// A batch on its way to the leader.
 struct BatchCall<'a> {
     mount: &'a SharedMount,
     ino: Ino,
     batch: Arc<SealedBatch>,
-    inline_bytes_max: usize,
-    upload: Option<Upload>,
-}
-
-impl BatchCall<'_> {
-    /// Keeps the upload limit. The leader's own data counts only when it is pushed.
-    async fn admit(&self, link: &Link, data: &[u8]) {
-        if link.local.is_none() {
-            self.mount.host.admit_upload(data.len()).await;
-        }
-    }
-
-    /// Uploads a large batch on this link, unless that was done before. Returns `None` if the link has ended.
-    async fn data_on(&mut self, link: &Arc<Link>) -> Result<Option<WriteData>> {
-        let data = &self.batch.data;
-        // A mount that answers early is as quick as one that is not shared, so it does not wait for a push.
-        if data.len() <= self.inline_bytes_max || link.answers_early {
-            return Ok(Some(WriteData::Inline(data.clone())));
-        }
-        self.upload
-            .take_if(|upload| !Arc::ptr_eq(&upload.link, link));
-        let begun = Instant::now();
-        while self.upload.is_none() {
-            // The leader's large batches count twice, to keep the backlog short in front of other mounts' uploads.
-            let counts_twice = link.stages_here() && data.len() >= LEADER_BATCH_BYTES;
-            let _staging = link.staging.acquire_many(1 + u32::from(counts_twice)).await;
-            let uploading = link.uploading.lock().await;
-            for start in (0..data.len()).step_by(UPLOAD_PART_BYTES) {
-                let part = data.slice(start..data.len().min(start + UPLOAD_PART_BYTES));
-                self.admit(link, &part).await;
-                if link.bulk.send(ToLeader::Upload(part)).await.is_err() {
-                    return Ok(None);
-                }
-            }
-            let lengths = self.batch.ranges.iter().map(|range| range.bytes).collect();
-            let mut request = link.begin(Request::Stage(lengths)).await;
-            drop(uploading);
-            match request.reply().await.map(|reply| reply.answer) {
-                None => return Ok(None),
-                Some(Answer::Done(number)) => {
-                    self.upload = Some(Upload {
-                        link: Arc::clone(link),
-                        number,
-                    })
-                }
-                Some(answer) if self.mount.is_repeated(&answer, begun, self.waiter()).await => {}
-                Some(answer) => return Err(failure(&answer)),
-            }
-        }
-        Ok(self
-            .upload
-            .as_ref()
-            .map(|upload| WriteData::Staged(upload.number)))
-    }
+    payload: Payload,
 }
 
 impl PreparedCall for BatchCall<'_> {
     async fn on(&mut self, link: &Arc<Link>) -> Result<Option<Call>> {
-        let data = self.data_on(link).await?;
+        let waiter = self.waiter();
+        let data = self.payload.on(self.mount, link, waiter).await?;
         if let Some(WriteData::Inline(data)) = &data {
-            self.admit(link, data).await;
+            self.mount.admit_upload(link, data.len()).await;
         }
         Ok(data.map(|data| {
             Call::Write(Write {
@@ -216,6 +151,9 @@ impl SharedMount {
             .is_some_and(|offset| offset > FILE_BYTES_MAX - u64::from(bytes))
         {
             return Err(FsError::TooBig.into());
+        }
+        if self.write_in_tree(handle, mode, data, thread).await? {
+            return Ok(false);
         }
         let turn = self.wait_for_turn(file).await?;
         self.leave_room_for_small_writes(file).await;
@@ -356,21 +294,24 @@ impl SharedMount {
         let buffered = file.buffer.lock().summary();
         let is_rest = buffered
             .is_some_and(|buffered| buffered.bytes > (batch.data.len() + INLINE_BYTES_MAX) as u64);
+        let inline_bytes_max = if is_rest {
+            INLINE_REST_BYTES_MAX
+        } else {
+            INLINE_BYTES_MAX
+        };
+        let lengths = batch.ranges.iter().map(|range| range.bytes).collect();
+        let payload = Payload::new(batch.data.clone(), lengths, inline_bytes_max);
         let mut call = BatchCall {
             mount: self,
             ino: file.ino,
             batch,
-            inline_bytes_max: if is_rest {
-                INLINE_REST_BYTES_MAX
-            } else {
-                INLINE_BYTES_MAX
-            },
-            upload: None,
+            payload,
         };
         file.until_finished(earlier.saturating_sub(BATCHES_AHEAD_MAX))
             .await;
         let (_, link) = self.linked().await?;
-        let inline_bytes = match call.data_on(&link).await? {
+        let waiter = call.waiter();
+        let inline_bytes = match call.payload.on(self, &link, waiter).await? {
             Some(WriteData::Inline(data)) => data.len(),
             _ => 0,
         };
@@ -390,9 +331,7 @@ impl SharedMount {
             return Err(FsError::Invalid("the write is too long").into());
         }
         let (_, link) = self.linked().await?;
-        if link.local.is_none() {
-            self.host.admit_upload(bytes).await;
-        }
+        self.admit_upload(&link, bytes).await;
         self.call_with_contents(&link, call, bytes, None).await
     }
 
@@ -486,7 +425,9 @@ impl SharedMount {
     /// Implements `fsync`: waits until the writes to the file so far are settled, and reports those that have failed.
     pub async fn sync(self: &Arc<Self>, handle: &FileHandle) -> Result<()> {
         self.flush(handle).await?;
-        self.settle_answered().await
+        self.settle_answered().await?;
+        // Queued writes may have been stranded meanwhile.
+        handle.witness.check()
     }
 }
 

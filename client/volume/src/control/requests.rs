@@ -214,3 +214,17 @@ request! {
     Pins -> PinList;
     Answer::Pins(list) => list
 }
+
+request! {
+    /// Waits for changes below a directory, and lists their paths.
+    #[doc(hidden)]
+    Watch {
+        /// The directory, relative to the root of the mount.
+        path: PathBuf,
+        /// The position of an earlier answer.
+        since: Option<String>,
+        /// Whether the answer waits a few seconds for a change.
+        waits: bool,
+    } -> super::watch::WatchedPaths;
+    Answer::Watched(paths) => paths
+}

@@ -136,6 +136,7 @@ impl Session {
                 .handover
                 .is_some_and(|request| request.epoch < self.epoch()),
             lease_may_be_free: match self.mount.disk.problem_of_standby() {
+                _ if self.terms.never_leads => false,
                 None => is_free || lease_changed_at.elapsed() > ASK_AFTER,
                 Some(_) => lease_changed_at.elapsed() > ASK_LAST_AFTER,
             },

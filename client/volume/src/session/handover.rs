@@ -139,15 +139,16 @@ impl Session {
                 .or_else(|| self.mount.disk.problem_of_standby())
                 .or_else(|| self.succession.takeover_failure())
         };
+        let standby = self.terms.tail.standby && !self.terms.never_leads;
         let problem = (self.mount.gap.clone())
-            .or_else(|| self.terms.tail.standby.then(obstacle)?)
+            .or_else(|| standby.then(obstacle)?)
             .unwrap_or(age.problem);
-        let is_asked = self.terms.tail.standby && view.successor() == Some(self.terms.holder_id);
+        let is_asked = standby && view.successor() == Some(self.terms.holder_id);
         Some(FollowerReport {
             volume_id: self.volume.id.to_string(),
             client: self.terms.holder_id.to_string(),
             holder: lease::holder(),
-            standby: self.terms.tail.standby,
+            standby,
             age_ms: millis(age.current_at.elapsed()),
             accepts_handover: Some(is_asked && problem.is_empty()),
             problem,

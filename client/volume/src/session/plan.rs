@@ -67,6 +67,8 @@ pub(super) struct SessionTerms {
     pub(super) founder: Caller,
     /// Whether the session, as the writer, answers changes only when they are in the tail.
     pub(super) answers_from_tail: bool,
+    /// See [`qsfs_shared::SharedOptions::never_leads`].
+    pub(super) never_leads: bool,
 }
 
 /// Everything that decides how a session begins.
@@ -94,6 +96,7 @@ impl SessionPlan<'_> {
 
     /// Recovers the volume, takes the first role and starts all tasks.
     pub(crate) async fn begin(mut self) -> Result<Session, MountError> {
+        self.check_queue()?;
         let lease = self.acquire_lease().await?;
         let mut kept = lease
             .clone()
@@ -135,11 +138,30 @@ impl SessionPlan<'_> {
         Ok(session)
     }
 
+    fn never_leads(&self) -> bool {
+        self.sharing.is_some_and(|sharing| sharing.never_leads)
+    }
+
     fn holder_id(&self) -> ClientId {
         let id = lease::holder_id(self.parts.client, &self.parts.dir);
         match self.sharing {
             Some(_) => shared_holder_id(id),
             None => id,
+        }
+    }
+
+    /// An unshared writer would leave a queue of write-behind unsent, and could make it impossible to send.
+    fn check_queue(&self) -> Result<(), MountError> {
+        let dir = &self.parts.dir;
+        match self.sharing.is_none() && !self.parts.read_only && crate::stranded::queued::has_queue(dir) {
+            true => Err(MountError::StateFile {
+                step: "continue",
+                path: dir.write_behind(),
+                reason: "a mount with --write-behind has left changes there; mount once with --shared, which sends \
+                         them"
+                    .to_owned(),
+            }),
+            false => Ok(()),
         }
     }
 
@@ -163,7 +185,7 @@ impl SessionPlan<'_> {
                 // All that the programs of a shared mount have seen is settled, so it can follow any later leader.
                 _ => None,
             },
-            Start::Online if self.parts.read_only => None,
+            Start::Online if self.parts.read_only || self.never_leads() => None,
             Start::Online if self.parts.takeover => Some(at_once(true).await?),
             Start::Online if self.tail.standby => lease::if_free(at_start().await)?,
             Start::Online => Some(at_start().await?),
@@ -268,6 +290,7 @@ impl SessionPlan<'_> {
                 read_only: parts.read_only,
                 founder: parts.founder,
                 answers_from_tail: self.sharing.is_some_and(|sharing| !sharing.leader_async),
+                never_leads: self.never_leads(),
             },
             following: Following::new(follower, replica, view.asked),
             succession: Succession::default(),

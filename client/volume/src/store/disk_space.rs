@@ -63,21 +63,23 @@ impl LocalStore {
     /// namespace, so that files can still be removed when the disk is full.
     pub(super) fn check_disk(&self, bytes: u64) -> Result<(), StoreError> {
         // If the free space is unknown, data is written until the disk refuses it.
-        let left = || {
-            let space = self.media.space(self.dir.root()).ok()?;
-            Some(
-                space
-                    .free_bytes
-                    .saturating_sub(reserve_bytes(space.total_bytes)),
-            )
-        };
-        if self.space.free.admit(bytes, left) {
+        if self.space.free.admit(bytes, || self.disk_bytes_left()) {
             return Ok(());
         }
         Err(StoreError::NoSpace(format!(
             "the disk of {} is full",
             self.dir.root().display()
         )))
+    }
+
+    /// Returns the free bytes of the disk beyond its reserve, if they are known.
+    pub(crate) fn disk_bytes_left(&self) -> Option<u64> {
+        let space = self.media.space(self.dir.root()).ok()?;
+        Some(
+            space
+                .free_bytes
+                .saturating_sub(reserve_bytes(space.total_bytes)),
+        )
     }
 
     /// Returns the free bytes of the disk if they are so few that a write could be refused.

@@ -128,6 +128,11 @@ impl StateDir {
         self.root.join("volume.kit")
     }
 
+    /// The queue of a shared mount with write-behind.
+    pub(crate) fn write_behind(&self) -> PathBuf {
+        self.root.join("write-behind")
+    }
+
     /// The list of the pinned paths.
     pub(crate) fn pins(&self) -> PathBuf {
         self.root().join("pins")

@@ -1,6 +1,7 @@
 //! Answers the requests of the control socket.
 
-use super::shared::commands;
+use super::shared::commands::{self, Reads};
+use super::watchers::Watchers;
 use super::{DetachError, Frontend};
 use crate::access_keys::AccessKeyAction;
 use crate::backlog::WaitLimit;
@@ -36,6 +37,7 @@ pub(super) struct ControlHandler {
     pub(super) session: Arc<Session>,
     pub(super) frontend: Arc<dyn Frontend>,
     pub(super) pins: Arc<Pins>,
+    pub(super) watchers: Watchers,
 }
 
 #[async_trait]
@@ -65,6 +67,13 @@ impl ControlHandler {
         request: Request,
         progress: mpsc::Sender<Progress>,
     ) -> Result<Answer, Refusal> {
+        match commands::reads(&request) {
+            Reads::Nothing => {}
+            Reads::OwnChanges => mount.settle_answered().await.map_err(failed)?,
+            Reads::AllChanges => commands::with_progress(mount, &progress, mount.recall_all())
+                .await
+                .map_err(failed)?,
+        }
         if !commands::needs_leader(&request) {
             return self.handle_here(request, progress).await;
         }
@@ -111,6 +120,11 @@ impl ControlHandler {
             Request::Unpin { path } => Ok(Answer::Pins(self.pins.unpin(path).await?)),
             Request::Pins => Ok(Answer::Pins(self.pins.list().await?)),
             Request::AccessKeys { action } => self.access_keys(action).await,
+            Request::Watch { path, since, waits } => self
+                .watchers
+                .next(&self.session, &path, since, waits)
+                .await
+                .map(Answer::Watched),
             Request::Report => Ok(self.report()),
             Request::Metrics => Ok(Answer::Metrics {
                 text: qsfs_metrics::render(),

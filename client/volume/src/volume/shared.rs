@@ -23,7 +23,7 @@ use qsfs_shared::{MountIdentity, SharedMount, SharedOptions};
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use tokio::task::JoinHandle;
+use tokio::task::{JoinHandle, block_in_place};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 /// Pause between two attempts to open the volume again.
@@ -88,8 +88,20 @@ impl SharedVolume {
         let inherited = options.inherited.take();
         let suspended = inherited.as_ref().map(|inherited| &inherited.session);
         let mount = match suspended.and_then(|session| session.shared.as_ref()) {
-            Some(suspended) => suspended.resume(host.clone(), identity, sharing),
-            None => SharedMount::new(host.clone(), identity, sharing),
+            Some(suspended) => Ok(suspended.resume(host.clone(), identity, sharing)),
+            None => {
+                block_in_place(|| SharedMount::with_left_queue(host.clone(), identity, sharing))
+            }
+        };
+        let mount = match mount {
+            Ok(mount) => mount,
+            Err(error) => {
+                let queue = volume.session.local().dir().write_behind();
+                let _ = volume
+                    .close_with(CloseOptions::new(WaitLimit::Until(Instant::now())))
+                    .await;
+                return Err(crate::state::io("read", &queue, &error));
+            }
         };
         let checked = volume.session.check_sharing();
         let mut shared = Self {
@@ -111,6 +123,7 @@ impl SharedVolume {
                     step: "join the other shared mounts",
                     reason: MetadError::Unreachable(error.to_string()),
                 })?;
+            shared.mount.until_trees_are_allowed().await;
             // The replica now has the term of the leader.
             if let Some(session) = shared.session() {
                 session.remove_copies();
@@ -357,10 +370,15 @@ impl SharedVolume {
             let _ = task.await;
         }
         let unsent_bytes = self.mount.report().buffered_bytes;
+        let queued_bytes = self.mount.queue_backlog().0;
         self.host.detach();
         volume.session.stop_awaiting_term();
         volume.close_with(options).await?;
         match left {
+            _ if queued_bytes > 0 => Err(MountError::Task(format!(
+                "{queued_bytes} bytes that --write-behind has queued have not reached the leading mount; they stay in \
+                 the state directory, and the next shared mount sends them"
+            ))),
             Err(error) => Err(MountError::Task(format!(
                 "writes to files that were still open have failed: {error}"
             ))),

@@ -1,9 +1,9 @@
 //! The answers that take more than a line.
 
-use super::kind::{MountKind, Position};
+use super::kind::Listing;
 use crate::fuse::convert::{answer, file_type};
 use fuser::{Errno, INodeNo, ReplyDirectory, ReplyStatfs, ReplyXattr};
-use qsfs_fs::filesystem::FileSystem;
+use qsfs_fs::namespace::Ino;
 use qsfs_fs::store_api::Capacity;
 use std::ffi::OsStr;
 use std::ops::ControlFlow;
@@ -13,26 +13,24 @@ use std::os::unix::ffi::OsStrExt;
 const STATFS_BLOCK_BYTES: u32 = 4096;
 
 /// Answers `readdir` with as many entries after this position as fit.
-pub(super) fn reply_listing<K: MountKind>(
-    kind: &K,
-    filesystem: &FileSystem,
-    at: Position,
+pub(super) fn reply_listing(
+    (filesystem, handle): &Listing,
+    directory: Ino,
+    offset: u64,
     mut reply: ReplyDirectory,
 ) {
-    let listed = kind.listing(filesystem, at).and_then(|listing| {
-        filesystem.readdir(K::ino(at.file), listing, at.offset, false, &mut |line| {
-            let entry = line.entry;
-            let name = OsStr::from_bytes(&entry.name);
-            match reply.add(
-                INodeNo(entry.ino.0),
-                entry.cookie,
-                file_type(entry.kind),
-                name,
-            ) {
-                true => ControlFlow::Break(()),
-                false => ControlFlow::Continue(()),
-            }
-        })
+    let listed = filesystem.readdir(directory, *handle, offset, false, &mut |line| {
+        let entry = line.entry;
+        let name = OsStr::from_bytes(&entry.name);
+        match reply.add(
+            INodeNo(entry.ino.0),
+            entry.cookie,
+            file_type(entry.kind),
+            name,
+        ) {
+            true => ControlFlow::Break(()),
+            false => ControlFlow::Continue(()),
+        }
     });
     match listed {
         Ok(()) => reply.ok(),

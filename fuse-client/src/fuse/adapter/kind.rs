@@ -46,6 +46,9 @@ pub(super) struct Position {
 /// What the kernel is told of a file that it has opened.
 pub(super) type Opened = (FileHandle, FopenFlags);
 
+/// A filesystem, and its handle of an open directory.
+pub(super) type Listing = (Arc<FileSystem>, u64);
+
 /// A request for a lock. `kind` is `F_RDLCK`, `F_WRLCK` or `F_UNLCK`.
 pub(super) struct LockRequest {
     pub(super) handle: FileHandle,
@@ -172,15 +175,17 @@ pub(super) trait MountKind: Sized + Send + Sync + 'static {
 
     fn release(&self, file: INodeNo, handle: FileHandle, flags: OpenFlags) -> Result<(), FsError>;
 
-    /// Called before a directory is opened.
-    fn prepare_listing(&self, _directory: INodeNo, _flags: OpenFlags) -> Outcome<()> {
-        Ok(())
-    }
+    /// Opens a directory, and returns its handle for the kernel.
+    fn open_listing(
+        &self,
+        directory: INodeNo,
+        flags: OpenFlags,
+    ) -> impl Future<Output = Outcome<u64>> + Send;
 
-    /// Returns the filesystem's handle of an open directory.
-    fn listing(&self, _filesystem: &FileSystem, at: Position) -> Result<u64, FsError> {
-        Ok(at.handle.0)
-    }
+    /// Returns where an open directory is read from this position on.
+    fn listing(&self, at: Position) -> impl Future<Output = Outcome<Listing>> + Send;
+
+    fn close_listing(&self, handle: FileHandle);
 
     /// Like the next two, this is called only if [`Self::negotiate`] has asked for it.
     fn list_with_attributes(&self, serving: Serving<'_, Self, ReplyDirectoryPlus>, _at: Position) {

@@ -2,10 +2,11 @@
 //!
 //! They change the volume at any time, and the kernel cannot be told in time. So the kernel caches no names, no
 //! attributes of files and no contents, except the pages of mappings. The replica answers instead, without the network.
-//! Locks are passed on too. Only with `leader_async` are some names cached; see [`entries`].
+//! Locks are passed on too. Only with `leader_async` and `write_behind` is more cached; see [`entries`].
 
 mod directories;
 mod entries;
+mod listings;
 mod locks;
 mod processes;
 mod suspension;
@@ -15,7 +16,7 @@ pub(in crate::fuse) use suspension::SavedShared;
 
 use super::Adapter;
 use super::kernel::{self, KernelChecks};
-use super::kind::{LockRequest, MountKind, Name, Opened, Position};
+use super::kind::{Listing, LockRequest, MountKind, Name, Opened, Position};
 use super::serving::{OnInterrupt, Outcome, Serving};
 use crate::fuse::holes::reply_offset;
 use crate::fuse::invalidator::drop_pages;
@@ -27,6 +28,7 @@ use fuser::{
     ReplyEmpty, ReplyEntry, ReplyLock, ReplyLseek, ReplyWrite, WriteFlags,
 };
 use futures::FutureExt;
+use listings::Listings;
 use locks::{AskedLock, LockRequests};
 use parking_lot::Mutex;
 use qsfs_fs::filesystem::{CONTROL_XATTR, Caller, FsError, NewMode, Seek};
@@ -57,6 +59,7 @@ pub(in crate::fuse) struct Shared {
     /// The open files, by the number that the kernel knows them by.
     handles: Mutex<HashMap<u64, Arc<FileHandle>>>,
     last_handle: AtomicU64,
+    listings: Listings,
     lock_requests: Arc<LockRequests>,
 }
 
@@ -79,6 +82,7 @@ impl Shared {
             last_root: Mutex::default(),
             handles: Mutex::default(),
             last_handle: AtomicU64::default(),
+            listings: Listings::default(),
         }
     }
 
@@ -203,7 +207,7 @@ impl MountKind for Shared {
         if !drops_name {
             return reply.error(errno);
         }
-        let Some(filesystem) = self.mount.filesystem() else {
+        let Some(filesystem) = self.mount.filesystem_of(Self::ino(name.parent)) else {
             // This is the only error after which every kernel keeps the name.
             return reply.error(Errno::ENOMEM);
         };
@@ -246,8 +250,23 @@ impl MountKind for Shared {
             && self.former_parent(node).is_none();
         match may_cache {
             true => FOLLOWER_TTL,
-            false => Duration::ZERO,
+            false if file.kind() == libc::S_IFDIR => Duration::ZERO,
+            false => self.owned_ttl(file),
         }
+    }
+
+    async fn open_listing(&self, directory: INodeNo, _flags: OpenFlags) -> Outcome<u64> {
+        Listings::open(&self.mount, Self::ino(directory)).await
+    }
+
+    async fn listing(&self, at: Position) -> Outcome<Listing> {
+        self.listings
+            .read(&self.mount, Self::ino(at.file), at)
+            .await
+    }
+
+    fn close_listing(&self, handle: fuser::FileHandle) {
+        self.listings.close(&self.mount, handle.0);
     }
 
     fn root_xattr(&self, name: &[u8]) -> Option<Vec<u8>> {

@@ -12,7 +12,7 @@ mod writes;
 pub(in crate::fuse) use known_inodes::{KnownInodes, SavedKnownInodes};
 
 use super::kernel::{self, KernelChecks};
-use super::kind::{MountKind, Name, Opened, Position};
+use super::kind::{Listing, MountKind, Name, Opened, Position};
 use super::serving::{Outcome, Serving};
 use super::{Adapter, GENERATION};
 use crate::fuse::convert::{answer, caller, file_attr, file_type, ino, nothing};
@@ -96,6 +96,14 @@ impl Unshared {
     /// Returns the handler of the kernel's requests for this mount.
     pub(in crate::fuse) fn adapter(self: &Arc<Self>) -> impl fuser::Filesystem + use<> {
         Adapter::new(Arc::clone(self), self.parts.clone())
+    }
+
+    /// Returns the filesystem's handle of an open directory.
+    fn listing_handle(&self, at: Position) -> Result<u64, FsError> {
+        match self.more_flags.noopen {
+            true => self.parts.known.listing(&self.filesystem, ino(at.file)),
+            false => Ok(at.handle.0),
+        }
     }
 }
 
@@ -400,27 +408,28 @@ impl MountKind for Unshared {
         self.filesystem.release(ino(file), Time::now())
     }
 
-    fn prepare_listing(&self, directory: INodeNo, flags: OpenFlags) -> Outcome<()> {
+    async fn open_listing(&self, directory: INodeNo, flags: OpenFlags) -> Outcome<u64> {
         if self.more_flags.noopen {
             return Err(NOT_OPENED);
         }
         if !self.more_flags.nodiratime {
             self.note_access(directory, flags);
         }
-        Ok(())
+        Ok(self.filesystem.opendir(ino(directory))?)
     }
 
-    fn listing(&self, filesystem: &FileSystem, at: Position) -> Result<u64, FsError> {
-        match self.more_flags.noopen {
-            true => self.parts.known.listing(filesystem, ino(at.file)),
-            false => Ok(at.handle.0),
-        }
+    async fn listing(&self, at: Position) -> Outcome<Listing> {
+        Ok((Arc::clone(&self.filesystem), self.listing_handle(at)?))
+    }
+
+    fn close_listing(&self, handle: FileHandle) {
+        self.filesystem.releasedir(handle.0);
     }
 
     fn list_with_attributes(&self, serving: Serving<'_, Self, ReplyDirectoryPlus>, at: Position) {
         let mut reply = serving.reply;
         let mut listed = Vec::new();
-        let outcome = self.listing(&self.filesystem, at).and_then(|listing| {
+        let outcome = self.listing_handle(at).and_then(|listing| {
             self.filesystem
                 .readdir(ino(at.file), listing, at.offset, true, &mut |line| {
                     let entry = line.entry;

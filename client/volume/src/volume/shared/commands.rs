@@ -31,13 +31,50 @@ pub(in crate::volume) fn needs_leader(request: &Request) -> bool {
     }
 }
 
+/// Which of the changes that write-behind has queued a request must see. One that needs the leader always follows the
+/// changes of its own mount.
+pub(in crate::volume) enum Reads {
+    Nothing,
+    OwnChanges,
+    AllChanges,
+}
+
+pub(in crate::volume) const fn reads(request: &Request) -> Reads {
+    match request {
+        Request::Quota {
+            change: QuotaChange::Show,
+            ..
+        }
+        | Request::Info { .. }
+        | Request::LocalParts { .. }
+        | Request::Warm { .. }
+        | Request::Pin { .. }
+        | Request::Changes { .. }
+        | Request::Watch { waits: false, .. } => Reads::OwnChanges,
+        Request::Quota { .. }
+        | Request::Snapshots {
+            action: SnapshotAction::Create { .. },
+        } => Reads::AllChanges,
+        _ => Reads::Nothing,
+    }
+}
+
 /// Has the leader carry out a request, after all that was written on this mount.
 pub(in crate::volume) async fn send(
     mount: &Arc<SharedMount>,
     request: &Request,
     progress: mpsc::Sender<Progress>,
 ) -> Result<Answer, Refusal> {
-    let mut sending = std::pin::pin!(send_until_answered(mount, request));
+    with_progress(mount, &progress, send_until_answered(mount, request)).await
+}
+
+/// Reports what the mount has not sent yet, and for what it waits, until `sending` completes.
+pub(in crate::volume) async fn with_progress<T>(
+    mount: &SharedMount,
+    progress: &mpsc::Sender<Progress>,
+    sending: impl Future<Output = T>,
+) -> T {
+    let mut sending = std::pin::pin!(sending);
     loop {
         if let Ok(outcome) = tokio::time::timeout(PROGRESS_EVERY, &mut sending).await {
             return outcome;

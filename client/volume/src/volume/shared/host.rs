@@ -2,9 +2,11 @@
 
 use super::commands;
 use super::relays::Relays;
+use crate::backlog::MaxAtRisk;
 use crate::error::MountError;
 use crate::lease;
 use crate::session::Session;
+use crate::store::layout::StateDir;
 use crate::volume::control_handler::ControlHandler;
 use crate::volume::{DetachError, Frontend};
 use async_trait::async_trait;
@@ -15,6 +17,7 @@ use parking_lot::{Mutex, RwLock};
 use qsfs_fs::store_api::StoreError;
 use qsfs_link::{Class, scheduler};
 use qsfs_proto::identity::LiveIdentity;
+use qsfs_shared::internal::{AtRiskLimit, QueueLimits, QueuePlace};
 use qsfs_shared::{ByteStream, DatafileState, Lane, Leadership, SharedHost, StagedData};
 use qsfs_zstor::id::{ClientId, DatafileId, Epoch, VolumeId};
 use qsfs_zstor::key::VolumeKey;
@@ -24,12 +27,18 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::watch;
 
+/// A new link to the leader may mean that the machine has moved, but its uplink is not measured again this soon.
+const UPLINK_KNOWN_FOR: Duration = Duration::from_secs(15 * 60);
+
 /// The host of a shared mount. It outlives the sessions, of which it has one at a time.
 pub(super) struct VolumeHost {
     volume: VolumeId,
     /// The key of the last session, for the time without a session.
     last_key: Mutex<VolumeKey>,
     attached: RwLock<Option<Attached>>,
+    dir: StateDir,
+    /// The rate of the uplink, and when it was measured.
+    uplink: Mutex<Option<(u64, Duration)>>,
     pub(super) leadership: watch::Sender<Leadership>,
     pub(super) frontend: Arc<LateFrontend>,
 }
@@ -73,6 +82,8 @@ impl VolumeHost {
             volume: session.context.volume,
             last_key: Mutex::new(session.context.key.lock().clone()),
             attached: RwLock::default(),
+            dir: session.local().dir().clone(),
+            uplink: Mutex::default(),
             leadership: watch::Sender::new(Leadership::Vacant),
             frontend: Arc::default(),
         }
@@ -197,6 +208,61 @@ impl SharedHost for VolumeHost {
         match attached {
             Some(attached) => commands::run(&attached.handler, &command).await,
             None => Bytes::new(),
+        }
+    }
+
+    async fn are_all_mounts_recent(&self) -> bool {
+        let Some((cluster, volume)) = self
+            .session()
+            .map(|session| (Arc::clone(&session.context.cluster), self.volume))
+        else {
+            return false;
+        };
+        // Joins and owned trees have come with the same version.
+        cluster
+            .mounts_can_replay_joins(volume)
+            .await
+            .unwrap_or(false)
+    }
+
+    async fn measure_uplink(&self) -> Option<u64> {
+        let now = self.now();
+        let known = self
+            .uplink
+            .lock()
+            .filter(|(_, at)| now < *at + UPLINK_KNOWN_FOR);
+        if let Some((rate, _)) = known {
+            return Some(rate);
+        }
+        // The measurement would exceed a limit that the user has set.
+        scheduler().upload().limit().is_off().then_some(())?;
+        let rate = self.relays()?.measure_uplink().await?;
+        tracing::info!(bytes_per_s = rate, "this mount has measured its uplink");
+        *self.uplink.lock() = Some((rate, now));
+        Some(rate)
+    }
+
+    fn queue_place(&self) -> Option<QueuePlace> {
+        Some(QueuePlace {
+            queue: self.dir.write_behind(),
+            aside: self.dir.aside(),
+        })
+    }
+
+    fn queue_limits(&self) -> QueueLimits {
+        let session = self.session();
+        let local = session.as_ref().map(|session| session.local());
+        QueueLimits {
+            at_risk: match local
+                .map(|local| local.backlog().max_at_risk())
+                .unwrap_or_default()
+            {
+                MaxAtRisk::Seconds(seconds) => AtRiskLimit::Time(Duration::from_secs(seconds)),
+                MaxAtRisk::Bytes(bytes) => AtRiskLimit::Bytes(bytes),
+                MaxAtRisk::Off => AtRiskLimit::Bytes(u64::MAX),
+            },
+            // The leader needs the other half for the datafiles that it makes of the queue.
+            disk_bytes: local.map_or(0, |local| local.disk_bytes_left().unwrap_or(u64::MAX) / 2),
         }
     }
 }

@@ -4,6 +4,8 @@
 //! tries the nearest first.
 
 use crate::backends::Backends;
+use crate::internal::probe::{self, Direction, PINGS_DEADLINE};
+use futures::future::join_all;
 use futures::stream::{BoxStream, FuturesUnordered};
 use futures::{FutureExt, StreamExt};
 use qsfs_link::Class;
@@ -30,6 +32,8 @@ const RETRY_PAUSE: Duration = Duration::from_secs(1);
 const CHOICE_LOOK_EVERY: Duration = Duration::from_secs(5);
 /// A mount tries the next relay as well if one has not connected it within this time.
 const NEXT_RELAY_AFTER: Duration = Duration::from_millis(700);
+/// An agent within this round trip is taken to be in the same building, where the link needs no measuring.
+const NEARBY: Duration = Duration::from_millis(5);
 
 pub(super) struct Relays {
     backends: Arc<Backends>,
@@ -120,6 +124,26 @@ impl Relays {
                 Ok(Some(Err(error))) => failure = error.to_string(),
                 Ok(None) => return Err(io::Error::other(failure)),
                 Err(_) => {}
+            }
+        }
+    }
+
+    /// Measures how many bytes per second this machine can send to the second nearest location. The nearest one may be
+    /// its own.
+    pub(super) async fn measure_uplink(&self) -> Option<u64> {
+        let tls = &self.tls.config;
+        let location = |(id, endpoint)| Some((self.backends.living_site(id)?.location, endpoint));
+        let agents: BTreeMap<_, _> = self.chosen().into_iter().filter_map(location).collect();
+        let pinged = agents.values().map(|endpoint| async move {
+            let pinging = tokio::time::timeout(PINGS_DEADLINE, probe::round_trip(endpoint, tls));
+            Some((pinging.await.ok()?.ok()?, endpoint))
+        });
+        let mut reached: Vec<_> = join_all(pinged).await.into_iter().flatten().collect();
+        reached.sort();
+        match *reached.get(1)? {
+            (round_trip, _) if round_trip < NEARBY => Some(u64::MAX),
+            (round_trip, endpoint) => {
+                probe::rate(endpoint, tls, Direction::Up, Some(round_trip)).await
             }
         }
     }

@@ -20,7 +20,7 @@ impl Shared {
     /// Returns the parent under which the kernel has this directory, if another machine has moved it from there.
     pub(super) fn former_parent(&self, node: NodeId) -> Option<NodeId> {
         let known = self.directories.lock().parent(node)?;
-        let filesystem = self.mount.filesystem()?;
+        let filesystem = self.mount.filesystem_of(node.ino())?;
         let present = filesystem.namespace().parent(node.ino()).ok()??;
         (present != known.ino()).then_some(known)
     }
@@ -51,6 +51,15 @@ impl Shared {
         }
     }
 
+    /// Returns for how long the kernel may cache the name and the attributes of a file that this mount may own.
+    pub(super) fn owned_ttl(&self, file: &Attributes) -> Duration {
+        // A write clears these bits without the kernel's knowledge.
+        match file.kind() != libc::S_IFDIR && file.mode & (libc::S_ISUID | libc::S_ISGID) != 0 {
+            true => Duration::ZERO,
+            false => self.mount.cache_time(file.ino),
+        }
+    }
+
     /// Answers with the file that has this name. The kernel may cache nothing of an answer that may be outdated.
     pub(super) fn reply_entry(
         &self,
@@ -76,7 +85,17 @@ impl Shared {
         };
         let attribute_ttl = ttl(FOLLOWER_TTL, !directories.needs_requests(node));
         drop(directories);
-        let name_ttl = ttl(DIRECTORY_NAME_TTL, self.mount.answers_early());
+        let owned_ttl = if is_current {
+            self.owned_ttl(file)
+        } else {
+            Duration::ZERO
+        };
+        let name_ttl = ttl(DIRECTORY_NAME_TTL, self.mount.answers_early()).max(owned_ttl);
+        let attribute_ttl = if is_directory {
+            attribute_ttl
+        } else {
+            owned_ttl
+        };
         // fuser takes the node id from the attributes.
         let attributes = FileAttr {
             ino: INodeNo(node.0),

@@ -17,6 +17,8 @@ pub(in crate::fuse) struct SavedShared {
     handles: Vec<(u64, SavedHandle)>,
     last_handle: u64,
     asked_locks: Vec<AskedLock>,
+    #[serde(default)]
+    local_listings: Vec<u64>,
 }
 
 impl Shared {
@@ -31,6 +33,7 @@ impl Shared {
             handles: handles.collect(),
             last_handle: self.last_handle.load(Ordering::Relaxed),
             asked_locks: self.lock_requests.save(),
+            local_listings: self.listings.save(),
         }
     }
 
@@ -46,6 +49,7 @@ impl Shared {
             .filter_map(|(number, handle)| Some((*number, Arc::new(handle.restore(&self.mount)?))));
         *self.handles.lock() = handles.collect();
         self.last_handle.store(saved.last_handle, Ordering::Relaxed);
+        self.listings.restore(&saved.local_listings);
         if let Some(filesystem) = self.mount.filesystem() {
             outdate_mappings(&filesystem);
         }

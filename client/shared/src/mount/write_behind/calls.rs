@@ -1,0 +1,435 @@
+//! Answers the calls of programs in the trees that this mount owns.
+
+use super::Stage;
+use super::ownership::CACHE_TIME;
+use crate::blocking;
+use crate::change::Change;
+use crate::error::SharedError;
+use crate::host::AtRiskLimit;
+use crate::mount::calls::PreparedCall;
+use crate::mount::contact::View;
+use crate::mount::link::Link;
+use crate::mount::programs::calling_thread;
+use crate::mount::space_waits::Waiter;
+use crate::mount::{FileHandle, Result, SharedMount, Subject, WriteMode};
+use crate::protocol::Call;
+use qsfs_fs::filesystem::{Caller, FileSystem, FsError};
+use qsfs_fs::internal::Owners;
+use qsfs_fs::namespace::{Ino, Time};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// The limits of the queue are looked at after this many bytes at most.
+const ALLOWANCE_BYTES_MAX: u64 = 4 << 20;
+/// An operation counts as this many bytes, besides its data.
+const OPERATION_BYTES: u64 = 1 << 10;
+/// The limit on the memory for queued operations: about 100,000 small files.
+const MEMORY_BYTES_MAX: u64 = 64 << 20;
+/// The limit on the queued data, whatever the link carries.
+const QUEUED_BYTES_MAX: u64 = 8 << 30;
+/// The rate that is assumed before one is measured: 2 Mbit/s, the slowest link that is supported.
+const SLOWEST_BYTES_PER_S: u64 = 250_000;
+/// A tree gets at most this many inode numbers at once, because those that it does not use are lost.
+const RESERVED_INODES_MAX: u32 = 1 << 20;
+/// A shorter copy from elsewhere is made by reading and writing. For a longer one, the tree is given up, so that the
+/// leader can share the bytes.
+const COPIED_BYTES_MAX: u64 = 64 << 20;
+
+/// A tree that this mount owns, at a moment at which the mount may read it.
+pub(in crate::mount) struct OwnTree {
+    pub(in crate::mount) root: Ino,
+    /// The local filesystem.
+    pub(in crate::mount) filesystem: Arc<FileSystem>,
+    pub(in crate::mount) view: View,
+    /// What this says of the tree is settled.
+    owners: Arc<Owners>,
+}
+
+/// A call that need not follow the queue to its end.
+pub(super) struct TreeCall {
+    pub(super) call: Call,
+    pub(super) follows: u64,
+}
+
+impl PreparedCall for TreeCall {
+    async fn on(&mut self, _link: &Arc<Link>) -> Result<Option<Call>> {
+        Ok(Some(self.call.clone()))
+    }
+
+    fn waiter(&self) -> Option<Waiter> {
+        None
+    }
+
+    fn follows(&self, _end: u64) -> u64 {
+        self.follows
+    }
+}
+
+/// Why an operation was not made in a tree.
+enum Hindrance {
+    /// The leader must make it.
+    TreeEnds,
+    NoInodes,
+}
+
+impl SharedMount {
+    /// Returns the tree of this mount to which an inode belongs. If there is none, the replica has all changes of the
+    /// inode that were made here.
+    pub(in crate::mount) async fn own_tree(&self, ino: Ino) -> Result<Option<OwnTree>> {
+        while !self.write_behind.is_idle() {
+            let view = self.view().await?;
+            let owners = view.filesystem.namespace().owners();
+            let Some(owned) = owners
+                .of(ino)
+                .filter(|tree| tree.mount == self.identity.mount)
+            else {
+                break;
+            };
+            let root = owned.root;
+            let is_current = self.until_current(&view, Subject::Owner(root)).await?;
+            if !is_current || view.filesystem.namespace().owners().of(ino) != Some(owned) {
+                continue;
+            }
+            let last = {
+                let state = self.write_behind.state.lock();
+                match (state.trees.get(&root), state.filesystem.clone()) {
+                    (None, _) => break,
+                    (Some(tree), Some(filesystem)) if tree.stage != Stage::Absent => {
+                        return Ok(Some(OwnTree {
+                            root,
+                            filesystem,
+                            view,
+                            owners,
+                        }));
+                    }
+                    (Some(tree), _) => tree.last,
+                }
+            };
+            drop(view);
+            return self.until_done(last).await.map(|()| None);
+        }
+        Ok(None)
+    }
+
+    /// Returns the root of the tree to which an inode belongs, as far as the replica knows now.
+    pub(super) fn root_of(&self, ino: Ino) -> Option<Ino> {
+        let replica = (!self.write_behind.is_idle()).then(|| self.filesystem())??;
+        let tree = replica.namespace().owners().of(ino)?;
+        (tree.mount == self.identity.mount).then_some(tree.root)
+    }
+
+    /// As [`Self::filesystem`], but returns the local filesystem for an inode that this mount owns.
+    #[doc(hidden)]
+    pub fn filesystem_of(&self, ino: Ino) -> Option<Arc<FileSystem>> {
+        let local = self.root_of(ino).and_then(|root| {
+            let state = self.write_behind.state.lock();
+            state
+                .trees
+                .get(&root)
+                .filter(|tree| tree.stage != Stage::Absent)?;
+            state.filesystem.clone()
+        });
+        local.or_else(|| self.filesystem())
+    }
+
+    /// Returns for how long the kernel may cache the names and the attributes of an inode. The mount keeps its tree for
+    /// at least that long.
+    #[doc(hidden)]
+    pub fn cache_time(&self, ino: Ino) -> Duration {
+        let granted = self.root_of(ino).and_then(|root| {
+            let (now, reads_until) = (self.host.now(), self.state.lock().contact.reads_until);
+            let trees = &mut self.write_behind.state.lock().trees;
+            let tree = trees
+                .get_mut(&root)
+                .filter(|tree| tree.stage == Stage::Active && tree.is_directory)?;
+            // The kernel counts from the arrival of the answer, and rounds up.
+            tree.cached_until = now + CACHE_TIME + CACHE_TIME / 4;
+            Some(CACHE_TIME.min(reads_until.saturating_sub(now)))
+        });
+        granted.unwrap_or_default()
+    }
+
+    /// Waits until the queue may take this many bytes. Returns false if they must not be queued, because the disk, the
+    /// backends or the quota of the volume may lack space for them.
+    async fn until_room(&self, bytes: u64) -> Result<bool> {
+        let behind = &self.write_behind;
+        loop {
+            let (queue, rate, done) = {
+                let state = &mut *behind.state.lock();
+                if let Some(errno) = state.blocked {
+                    return Err(SharedError::Refused(errno));
+                }
+                if let Some(left) = state.allowance.checked_sub(bytes) {
+                    state.allowance = left;
+                    return Ok(true);
+                }
+                (state.pending().cloned(), state.rate, state.done)
+            };
+            let (queued, memory_bytes) =
+                queue.map_or((0, 0), |queue| (queue.backlog().0, queue.memory_bytes()));
+            let replica = self.view().await?.filesystem;
+            let (limits, capacity) =
+                blocking(|| (self.host.queue_limits(), replica.store().capacity()));
+            drop(replica);
+            let at_risk_max = match limits.at_risk {
+                AtRiskLimit::Bytes(bytes) => bytes,
+                // Half of the time is a margin, in case the rate was overestimated.
+                AtRiskLimit::Time(time) => {
+                    rate.max(SLOWEST_BYTES_PER_S).saturating_mul(time.as_secs()) / 2
+                }
+            };
+            let space = capacity
+                .free_bytes
+                .saturating_sub(queued)
+                .min(limits.disk_bytes);
+            let room = match memory_bytes {
+                0 => space,
+                MEMORY_BYTES_MAX.. => 0,
+                _ => space.min(at_risk_max.min(QUEUED_BYTES_MAX).saturating_sub(queued)),
+            };
+            if room >= bytes {
+                behind.state.lock().allowance =
+                    room.min(ALLOWANCE_BYTES_MAX.min(at_risk_max)).max(bytes);
+            } else if memory_bytes > 0 {
+                self.until_done(done + 1).await?;
+            } else {
+                return Ok(false);
+            }
+        }
+    }
+
+    /// Runs an operation with this much data in the tree of `ino`. Returns `None` if the leader must make it instead.
+    /// The tree is then ending, if there is one.
+    async fn run_in_tree<T>(
+        &self,
+        ino: Ino,
+        (bytes, may_create): (usize, bool),
+        run: impl Fn(&FileSystem) -> Result<T>,
+    ) -> Result<Option<T>> {
+        while let Some(root) = self.own_tree(ino).await?.map(|tree| tree.root) {
+            if !self.until_room(bytes as u64 + OPERATION_BYTES).await? {
+                self.end_trees(&[root]).await;
+                break;
+            }
+            // The wait for room may have been long.
+            let Some(tree) = self.own_tree(ino).await? else {
+                break;
+            };
+            let reserved: u64 = tree
+                .owners
+                .ranges(root)
+                .map(|range| range.end - range.start)
+                .sum();
+            let outcome = blocking(|| self.try_in_tree(&tree, may_create, &run));
+            drop(tree);
+            match outcome {
+                Ok(Err(SharedError::Local(FsError::Store(error)))) => {
+                    tracing::warn!(%error, "a change cannot be queued, so it waits for the leading mount");
+                }
+                Ok(outcome) => return outcome.map(Some),
+                Err(Hindrance::TreeEnds) => {}
+                Err(Hindrance::NoInodes) => {
+                    let inodes = u32::try_from(3 * reserved)
+                        .unwrap_or(u32::MAX)
+                        .min(RESERVED_INODES_MAX);
+                    let call = Call::Reserve { root, inodes };
+                    if self.call(TreeCall { call, follows: 0 }, None).await.is_ok() {
+                        continue;
+                    }
+                }
+            }
+            self.end_trees(&[root]).await;
+            break;
+        }
+        Ok(None)
+    }
+
+    fn try_in_tree<T>(
+        &self,
+        own: &OwnTree,
+        may_create: bool,
+        run: impl FnOnce(&FileSystem) -> T,
+    ) -> std::result::Result<T, Hindrance> {
+        let (behind, namespace) = (&self.write_behind, own.filesystem.namespace());
+        let _changing = behind.changing.lock();
+        let (queue, next_ino) = {
+            let state = behind.state.lock();
+            let tree = state
+                .trees
+                .get(&own.root)
+                .filter(|tree| tree.stage == Stage::Active);
+            state
+                .queue
+                .clone()
+                .zip(tree.map(|tree| tree.next_ino))
+                .ok_or(Hindrance::TreeEnds)?
+        };
+        if may_create {
+            let range = own
+                .owners
+                .ranges(own.root)
+                .find(|range| range.end > next_ino);
+            namespace.set_next_ino(Ino(range.ok_or(Hindrance::NoInodes)?.start.max(next_ino)));
+        }
+        let before = queue.end();
+        queue.enter(own.root);
+        let outcome = run(&own.filesystem);
+        let (end, next_ino) = (
+            queue.end(),
+            if may_create {
+                namespace.next_ino().0
+            } else {
+                next_ino
+            },
+        );
+        let state = &mut *behind.state.lock();
+        if let Some(tree) = state.trees.get_mut(&own.root).filter(|_| end > before) {
+            (tree.last, tree.next_ino, tree.changed_at) = (end, next_ino, self.host.now());
+            // While the queue has older operations, its sender looks at it by itself.
+            if state.done >= before {
+                behind.sendable.notify_one();
+            }
+        }
+        Ok(outcome)
+    }
+
+    /// Makes a change that lies within one tree of this mount. Otherwise this returns `None`, and the trees that the
+    /// change touches are given up in front of the next call.
+    pub(in crate::mount) async fn change_in_tree(
+        &self,
+        change: &Change,
+        caller: Caller,
+        through: Option<&FileHandle>,
+    ) -> Result<Option<u64>> {
+        if self.write_behind.is_idle() {
+            return Ok(None);
+        }
+        let mut targets = change.targets();
+        let roots: Vec<_> = targets.iter().map(|ino| self.root_of(*ino)).collect();
+        let mut is_within = roots.first().is_some_and(Option::is_some)
+            && roots.iter().all(|root| *root == roots[0]);
+        if let Change::Copy { from, bytes, .. } = change
+            && is_within
+            && self.root_of(from.0) != roots[0]
+        {
+            if self
+                .getattr(from.0)
+                .await?
+                .size
+                .saturating_sub(from.1)
+                .min(*bytes)
+                <= COPIED_BYTES_MAX
+            {
+                // On this error, the kernel reads and writes the bytes.
+                return Err(FsError::NotSupported(
+                    "sharing bytes with a file that is not sent yet",
+                )
+                .into());
+            }
+            is_within = false;
+        }
+        if is_within {
+            let thread = calling_thread();
+            let may_create = matches!(
+                change,
+                Change::Create { .. } | Change::Rename { whiteout: true, .. }
+            );
+            let run = |filesystem: &FileSystem| {
+                through.map_or(Ok(()), |handle| handle.witness.check())?;
+                self.check_program(thread)?;
+                Ok(change.run(
+                    filesystem,
+                    Caller {
+                        now: Time::now(),
+                        ..caller
+                    },
+                )?)
+            };
+            return self.run_in_tree(targets[0], (0, may_create), run).await;
+        }
+        let names = match change {
+            Change::Unlink { parent, name } | Change::Rmdir { parent, name } => {
+                vec![(*parent, name)]
+            }
+            Change::Rename { from, to, .. } => vec![(from.0, &from.1), (to.0, &to.1)],
+            _ => Vec::new(),
+        };
+        let replica = self.view().await?.filesystem;
+        let named = names
+            .into_iter()
+            .filter_map(|(parent, name)| replica.lookup(parent, name).ok()?);
+        targets.extend(named.map(|file| file.ino));
+        drop(replica);
+        let roots: Vec<_> = targets
+            .into_iter()
+            .filter_map(|ino| self.root_of(ino))
+            .collect();
+        self.end_trees(&roots).await;
+        Ok(None)
+    }
+
+    /// Writes to a file that this mount owns. Returns false if the write must be buffered for the leader.
+    pub(in crate::mount) async fn write_in_tree(
+        &self,
+        handle: &FileHandle,
+        mode: WriteMode,
+        data: &[u8],
+        thread: Option<u32>,
+    ) -> Result<bool> {
+        let ino = handle.ino();
+        let write = |filesystem: &FileSystem| {
+            handle.witness.check()?;
+            self.check_program(thread)?;
+            let offset = mode
+                .offset
+                .map_or_else(|| filesystem.getattr(ino).map(|file| file.size), Ok)?;
+            let caller = Caller {
+                uid: 0,
+                gid: 0,
+                now: Time::now(),
+            };
+            Ok(filesystem.write(ino, offset, data, mode.clear_privileges, caller)?)
+        };
+        if self
+            .run_in_tree(ino, (data.len(), false), write)
+            .await?
+            .is_some()
+        {
+            return Ok(true);
+        }
+        // Reads of an ending tree would not show buffered writes.
+        if let Some(root) = self.own_tree(ino).await?.map(|tree| tree.root) {
+            self.until_given_up(&[root]).await?;
+        }
+        Ok(false)
+    }
+
+    /// Reads from a file that this mount owns. Returns `None` if the replica must answer.
+    pub(in crate::mount) async fn read_in_tree(
+        &self,
+        handle: &FileHandle,
+        offset: u64,
+        bytes: usize,
+    ) -> Result<Option<Vec<u8>>> {
+        let Some(tree) = self.own_tree(handle.ino()).await? else {
+            return Ok(None);
+        };
+        handle.witness.check()?;
+        let mut data = vec![0; bytes];
+        let read = tree.filesystem.read(handle.ino(), offset, &mut data)?;
+        if read.missing.is_empty() {
+            data.truncate(read.bytes);
+            return Ok(Some(data));
+        }
+        // Some bytes have left the queue, and the replica must have the later changes of the file too.
+        let last = self
+            .write_behind
+            .state
+            .lock()
+            .trees
+            .get(&tree.root)
+            .map_or(0, |tree| tree.last);
+        drop(tree);
+        self.until_done(last).await.map(|()| None)
+    }
+}
