@@ -14,7 +14,9 @@ mod workload;
 
 pub use checker::{SharedRule, SharedViolation};
 pub use mounts::{SharedMountFault, run_on_mounts};
-pub use simulation::{SimulatedMountFault, simulate_mounts};
+pub use simulation::{
+    SimulatedMountFault, simulate_mounts, simulate_recalls, simulate_write_behind,
+};
 
 use history::MountRecorder;
 use std::fmt;

@@ -1,10 +1,14 @@
 //! Runs shared mounts in the simulation, also with the bugs that the checker must find.
 //!
-//! `QSFS_SHARED_SEEDS=FIRST..END` replaces the seeds of the first test, and `RUST_LOG=info` shows what the mounts log.
+//! `QSFS_SHARED_SEEDS=FIRST..END` replaces the usual seeds, and `RUST_LOG=info` shows what the mounts log.
 
-use qsfs_jepsen_tests::shared::{SharedRule, SimulatedMountFault, simulate_mounts};
+use qsfs_jepsen_tests::shared::{
+    SharedRule, SharedRun, SimulatedMountFault, simulate_mounts, simulate_recalls,
+    simulate_write_behind,
+};
 use qsfs_shared::SeededBug;
 use std::ops::Range;
+use std::time::Duration;
 use tracing_subscriber::EnvFilter;
 
 const SEEDS: Range<u64> = 1..5;
@@ -22,17 +26,16 @@ fn seeds() -> Range<u64> {
     parse().expect("QSFS_SHARED_SEEDS is a range such as 1..100")
 }
 
-/// A run also fails if the mounts need more than 15 s after the death of their leader.
-#[test]
-fn shared_mounts_keep_their_promises_under_all_faults() {
+fn assert_sound(simulate: impl Fn(u64) -> SharedRun) {
     let logging = tracing_subscriber::fmt().with_env_filter(EnvFilter::from_default_env());
     let _logging = tracing::subscriber::set_default(logging.without_time().finish());
     let mut failed = Vec::new();
     for seed in seeds() {
-        let run = simulate_mounts(SimulatedMountFault::ALL, seed);
+        let run = simulate(seed);
         let calls = run.calls.join("\n");
         let hash = crc32fast::hash(calls.as_bytes());
         println!("seed {seed}: {} calls, history {hash:08x}", run.calls.len());
+        println!("{}", run.notes.last().map_or("", String::as_str));
         tracing::info!("the calls:\n{calls}");
         if !run.violations.is_empty() {
             println!("{run}");
@@ -43,10 +46,38 @@ fn shared_mounts_keep_their_promises_under_all_faults() {
     assert!(failed.is_empty(), "failing seeds: {failed:?}");
 }
 
+/// A run also fails if the mounts need more than 15 s after the death of their leader.
+#[test]
+fn shared_mounts_keep_their_promises_under_all_faults() {
+    assert_sound(|seed| simulate_mounts(SimulatedMountFault::ALL, seed));
+}
+
+#[test]
+fn mounts_with_write_behind_keep_their_promises_under_all_faults() {
+    assert_sound(|seed| simulate_write_behind(SimulatedMountFault::ALL, seed));
+}
+
+/// A recall takes up to 250 ms here, and a message 10 ms on average.
+#[test]
+fn owner_reader_and_leader_may_fail_at_every_step_of_a_recall() {
+    for step in 0..25 {
+        let delay = Duration::from_millis(10 * step);
+        let run = simulate_recalls(delay, seeds().start + step);
+        println!(
+            "after {delay:?}: {}",
+            run.notes.last().map_or("", String::as_str)
+        );
+        assert!(run.violations.is_empty(), "{run}");
+    }
+}
+
 fn assert_caught(bug: SeededBug, faults: &[SimulatedMountFault], rule: SharedRule) {
     SeededBug::seed(Some(bug));
     let caught = SEEDS_FOR_BUG.into_iter().find(|seed| {
-        let run = simulate_mounts(faults, *seed);
+        let run = match rule {
+            SharedRule::Prefix => simulate_write_behind(faults, *seed),
+            _ => simulate_mounts(faults, *seed),
+        };
         run.violations.iter().any(|found| found.rule == rule)
     });
     SeededBug::seed(None);
@@ -71,4 +102,16 @@ fn a_lock_that_is_lost_in_a_failover_is_caught() {
 fn a_stale_open_is_caught() {
     let faults = [SimulatedMountFault::CutOther];
     assert_caught(SeededBug::ReadsStale, &faults, SharedRule::CloseToOpen);
+}
+
+#[test]
+fn a_queue_that_is_overtaken_skipped_or_repeated_is_caught() {
+    let faults = [SimulatedMountFault::LoseReplies; 2];
+    for bug in [
+        SeededBug::OvertakesQueue,
+        SeededBug::SyncsEarly,
+        SeededBug::RepeatsQueue,
+    ] {
+        assert_caught(bug, &faults, SharedRule::Prefix);
+    }
 }

@@ -6,6 +6,7 @@
 mod contents;
 mod locks;
 mod names;
+pub(super) mod prefix;
 #[cfg(test)]
 mod tests;
 
@@ -36,6 +37,9 @@ pub enum SharedRule {
     Appends,
     /// Whoever opens a file sees what was closed before.
     CloseToOpen,
+    /// Of the work of a mount with write-behind, others see a prefix with all that was synced, and nothing is dropped.
+    #[doc(hidden)]
+    Prefix,
 }
 
 /// A broken promise, with the calls that show it.

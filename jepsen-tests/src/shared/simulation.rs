@@ -13,15 +13,18 @@ mod machine;
 mod network;
 mod program;
 mod store;
+mod trees;
 
 use super::SharedRun;
+use super::checker::prefix;
 use super::history::MountRecorder;
-use anyhow::{bail, ensure};
+use anyhow::{Context as _, bail, ensure};
 use cluster::{LEASE_TTL, LeaseModel, MountWorld};
 use futures::FutureExt;
 use machine::SimulatedMachine;
 use network::TrafficPath;
 use qsfs_fs::namespace::MemberRole;
+use qsfs_shared::SharedOptions;
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, IteratorRandom, SliceRandom};
 use rand::{Rng, SeedableRng};
@@ -90,11 +93,39 @@ impl SimulatedMountFault {
 /// # Panics
 /// If there is no temporary directory.
 pub fn simulate_mounts(faults: &[SimulatedMountFault], seed: u64) -> SharedRun {
+    simulate(seed, false, |simulation| {
+        simulation.inject_all(faults.to_vec())
+    })
+}
+
+/// As [`simulate_mounts`], with write-behind on all machines, and further programs that use it.
+#[doc(hidden)]
+pub fn simulate_write_behind(faults: &[SimulatedMountFault], seed: u64) -> SharedRun {
+    simulate(seed, true, |simulation| {
+        simulation.inject_all(faults.to_vec())
+    })
+}
+
+/// Kills, pauses and cuts off the owner of a tree, the machine that recalls it, and the leader, each time this long
+/// after a recall has begun.
+#[doc(hidden)]
+pub fn simulate_recalls(delay: Duration, seed: u64) -> SharedRun {
+    simulate(seed, true, |simulation| simulation.disturb_recalls(delay))
+}
+
+fn simulate(
+    seed: u64,
+    write_behind: bool,
+    disturb: impl FnOnce(&mut MountSimulation) -> anyhow::Result<()>,
+) -> SharedRun {
+    let mut options = SharedOptions::default();
+    options.write_behind = write_behind;
     let world = Arc::<MountWorld>::default();
     let clock = Arc::clone(&world);
     let dir = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir());
     let mut simulation = MountSimulation {
         world,
+        options,
         rng: StdRng::seed_from_u64(seed),
         recorder: MountRecorder::with_clock(true, move || clock.now()),
         machines: BTreeMap::new(),
@@ -104,15 +135,33 @@ pub fn simulate_mounts(faults: &[SimulatedMountFault], seed: u64) -> SharedRun {
         lease: LeaseModel::default(),
         dir: dir.expect("there is a temporary directory"),
     };
-    let stall = simulation.run(faults.to_vec()).err();
-    SharedRun::check(
+    let stall = simulation
+        .begin()
+        .and_then(|()| disturb(&mut simulation))
+        .and_then(|()| simulation.end());
+    let mut run = SharedRun::check(
         &simulation.recorder,
-        stall.map(|error| format!("{error:#}")),
-    )
+        stall.err().map(|error| format!("{error:#}")),
+    );
+    let trees = &mut *simulation.world.trees.lock();
+    trees.read_stranded(simulation.dir.path());
+    run.violations
+        .extend(prefix::check(&trees.jobs, &trees.looks));
+    let (jobs, looks) = (trees.jobs.len(), trees.looks.len());
+    let stranded = trees
+        .jobs
+        .iter()
+        .filter(|job| job.stranded.is_some())
+        .count();
+    run.notes.extend(
+        write_behind.then(|| format!("{jobs} trees, {stranded} with stranded work, {looks} looks")),
+    );
+    run
 }
 
 struct MountSimulation {
     world: Arc<MountWorld>,
+    options: SharedOptions,
     rng: StdRng,
     recorder: MountRecorder,
     machines: BTreeMap<usize, SimulatedMachine>,
@@ -128,7 +177,7 @@ struct MountSimulation {
 }
 
 impl MountSimulation {
-    fn run(&mut self, mut faults: Vec<SimulatedMountFault>) -> anyhow::Result<()> {
+    fn begin(&mut self) -> anyhow::Result<()> {
         let first = self.add_machine();
         let kernel = Arc::clone(&first.kernel);
         let preparing = first.runtime.spawn(async move { kernel.prepare().await });
@@ -138,7 +187,10 @@ impl MountSimulation {
             self.add_machine();
             self.start_programs(self.last_machine);
         }
-        self.recover()?;
+        self.recover()
+    }
+
+    fn inject_all(&mut self, mut faults: Vec<SimulatedMountFault>) -> anyhow::Result<()> {
         faults.shuffle(&mut self.rng);
         while let Some(fault) = faults.pop() {
             self.make_busy();
@@ -157,10 +209,49 @@ impl MountSimulation {
             }
             self.recover()?;
         }
+        Ok(())
+    }
+
+    fn disturb_recalls(&mut self, delay: Duration) -> anyhow::Result<()> {
+        use SimulatedMountFault::{CutOther, KillOther, PauseOther};
+        for (fault, role) in [KillOther, PauseOther, CutOther]
+            .into_iter()
+            .flat_map(|fault| (0..3).map(move |role| (fault, role)))
+        {
+            self.world.trees.lock().recall = None;
+            let has_begun = self.run_until(STALL_MAX, |simulation| {
+                simulation.make_busy();
+                simulation.world.trees.lock().recall.is_some()
+            })?;
+            let recall = self.world.trees.lock().recall.filter(|_| has_begun);
+            let (owner, other) = recall.context("no tree is recalled")?;
+            self.run_until(delay, |_| false)?;
+            let victim = [owner, other, self.lease.holder.unwrap_or(owner)][role];
+            if self.machines.contains_key(&victim) {
+                self.inject_into(fault, victim, other)?;
+            }
+            self.recover()?;
+        }
+        Ok(())
+    }
+
+    fn end(&mut self) -> anyhow::Result<()> {
         self.machines
             .values()
             .for_each(|machine| machine.stop.cancel());
         self.finish_programs()?;
+        let syncs = self.machines.values().map(|machine| {
+            let mount = Arc::clone(&machine.kernel.mount);
+            machine
+                .runtime
+                .spawn(async move { mount.flush_all().await })
+        });
+        self.finish("the last sync", syncs.collect(), STALL_MAX)?;
+        let reader = self.machines.values().next().expect("there are machines");
+        let looking = reader
+            .runtime
+            .spawn(reader.tree_program(&mut self.rng).look_at_the_end());
+        self.finish("the last look at all trees", vec![looking], 10 * STALL_MAX)?;
         for machine in self.machines.values_mut() {
             machine.start_final_reads(&self.recorder);
         }
@@ -170,7 +261,12 @@ impl MountSimulation {
     fn add_machine(&mut self) -> &SimulatedMachine {
         self.last_machine += 1;
         let number = self.last_machine;
-        let machine = SimulatedMachine::start(number, &self.world, self.dir.path(), &mut self.rng);
+        let machine = SimulatedMachine::start(
+            number,
+            &self.world,
+            (self.dir.path(), self.options),
+            &mut self.rng,
+        );
         self.machines.entry(number).or_insert(machine)
     }
 
@@ -181,6 +277,9 @@ impl MountSimulation {
     fn start_programs(&mut self, number: usize) {
         let machine = self.machines.get_mut(&number).expect("the machine lives");
         machine.start_programs(&self.recorder, &mut self.rng);
+        if self.options.write_behind {
+            machine.start_tree_programs(&mut self.rng);
+        }
     }
 
     /// Whether some replica still lists a machine that was killed. A leader that is paused expires nobody.
@@ -207,6 +306,7 @@ impl MountSimulation {
     fn excuse(&mut self, machine: usize) {
         if self.excused.insert(machine) {
             self.recorder.begin_fault(machine, false);
+            self.world.trees.lock().note_fault(machine, false);
         }
     }
 
@@ -334,6 +434,7 @@ impl MountSimulation {
         for machine in std::mem::take(&mut self.excused) {
             self.recorder.end_fault(machine);
         }
+        self.world.trees.lock().faulty.clear();
         self.recorder.note("all machines work");
         Ok(())
     }
@@ -367,6 +468,17 @@ impl MountSimulation {
             | Fault::LoseReplies => leader.unwrap_or(other),
             _ => other,
         };
+        self.inject_into(fault, victim, other)
+    }
+
+    /// `other` is the successor in a handover during which the victim is killed.
+    fn inject_into(
+        &mut self,
+        fault: SimulatedMountFault,
+        victim: usize,
+        other: usize,
+    ) -> anyhow::Result<()> {
+        use SimulatedMountFault as Fault;
         self.recorder.note(&format!("{fault:?}: machine {victim}"));
         match fault {
             Fault::KillLeader | Fault::KillOther => self.kill(victim),
@@ -404,6 +516,7 @@ impl MountSimulation {
 
     fn kill(&mut self, victim: usize) {
         self.recorder.begin_fault(victim, true);
+        self.world.trees.lock().note_fault(victim, true);
         self.excused.remove(&victim);
         // A process that dies closes its connections, and a machine that dies does not.
         if self.rng.random() {

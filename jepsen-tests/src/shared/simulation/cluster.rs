@@ -1,6 +1,7 @@
 //! A model of what metad, the tail and the backends do for one volume, and the way of one machine to them.
 
 use super::network::{MountNetwork, TrafficPath, message_delay};
+use super::trees::TreeHistory;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use qsfs_zstor::id::{DatafileId, Epoch};
@@ -92,6 +93,7 @@ pub(super) struct MountWorld {
     pub(super) cluster: Mutex<ClusterModel>,
     /// Until this time, programs make their calls without long pauses.
     pub(super) busy_until: Mutex<Duration>,
+    pub(super) trees: Mutex<TreeHistory>,
 }
 
 impl MountWorld {

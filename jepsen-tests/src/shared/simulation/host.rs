@@ -12,6 +12,7 @@ use parking_lot::Mutex;
 use qsfs_fs::filesystem::{Caller, FileSystem, FileSystemOptions};
 use qsfs_fs::namespace::Namespace;
 use qsfs_fs::store_api::StoreError;
+use qsfs_shared::internal::QueuePlace;
 use qsfs_shared::{
     ByteStream, DatafileState, Lane, Leadership, SharedHost, SharedMount, StagedData,
 };
@@ -69,6 +70,8 @@ impl HostSession {
 
 pub(super) struct SimulatedHost {
     access: Arc<ClusterAccess>,
+    /// The state directory.
+    dir: PathBuf,
     started: Instant,
     leadership: watch::Sender<Leadership>,
     session: Mutex<Option<Arc<HostSession>>>,
@@ -79,8 +82,9 @@ pub(super) struct SimulatedHost {
 
 impl SimulatedHost {
     /// Must be called within the runtime of the machine.
-    pub(super) fn new(access: ClusterAccess) -> Self {
+    pub(super) fn new(access: ClusterAccess, dir: PathBuf) -> Self {
         Self {
+            dir,
             access: Arc::new(access),
             started: Instant::now(),
             leadership: watch::Sender::new(Leadership::Vacant),
@@ -90,10 +94,10 @@ impl SimulatedHost {
         }
     }
 
-    /// Runs the mount for ever. The namespaces are kept below `dir`.
-    pub(super) async fn serve(self: Arc<Self>, mount: Arc<SharedMount>, dir: PathBuf) {
+    /// Runs the mount for ever.
+    pub(super) async fn serve(self: Arc<Self>, mount: Arc<SharedMount>) {
         for number in 0_u64.. {
-            let session = self.recover(dir.join(number.to_string())).await;
+            let session = self.recover(self.dir.join(number.to_string())).await;
             *self.session.lock() = Some(Arc::clone(&session));
             let stop = CancellationToken::new();
             let changing_roles = async {
@@ -375,5 +379,16 @@ impl SharedHost for SimulatedHost {
 
     async fn run_command(&self, _command: Bytes) -> Bytes {
         unreachable!("the workload has no commands")
+    }
+
+    async fn are_all_mounts_recent(&self) -> bool {
+        true
+    }
+
+    fn queue_place(&self) -> Option<QueuePlace> {
+        Some(QueuePlace {
+            queue: self.dir.join("queue"),
+            aside: self.dir.join("aside"),
+        })
     }
 }

@@ -3,6 +3,7 @@
 use super::cluster::{ClusterAccess, MountWorld};
 use super::host::{SimulatedHost, holder_id};
 use super::program::{SimulatedKernel, SimulatedProgram};
+use super::trees::TreeProgram;
 use crate::shared::history::{MountAnswer, MountOperation, MountRecorder};
 use crate::shared::workload::{ProgramWorkload, final_reads};
 use qsfs_fs::namespace::MountId;
@@ -43,7 +44,7 @@ impl SimulatedMachine {
     pub(super) fn start(
         number: usize,
         world: &Arc<MountWorld>,
-        dir: &Path,
+        (dir, options): (&Path, SharedOptions),
         rng: &mut StdRng,
     ) -> Self {
         let runtime = Builder::new_current_thread()
@@ -52,18 +53,21 @@ impl SimulatedMachine {
             .build()
             .expect("a runtime without I/O needs nothing");
         let entered = runtime.enter();
-        let host = Arc::new(SimulatedHost::new(ClusterAccess {
-            world: Arc::clone(world),
-            machine: number,
-            rng: StdRng::from_rng(rng).into(),
-        }));
+        let host = Arc::new(SimulatedHost::new(
+            ClusterAccess {
+                world: Arc::clone(world),
+                machine: number,
+                rng: StdRng::from_rng(rng).into(),
+            },
+            dir.join(number.to_string()),
+        ));
         let identity = MountIdentity {
             mount: MountId(number as u64),
             holder: holder_id(number),
             host_name: format!("machine-{number}"),
         };
-        let mount = SharedMount::new(host.clone(), identity, SharedOptions::default());
-        let serving = tokio::spawn(host.serve(Arc::clone(&mount), dir.join(number.to_string())));
+        let mount = SharedMount::new(host.clone(), identity, options);
+        let serving = tokio::spawn(host.serve(Arc::clone(&mount)));
         let started = (Instant::now(), world.now());
         drop(entered);
         Self {
@@ -115,13 +119,35 @@ impl SimulatedMachine {
         for index in 0..PROGRAMS {
             let program = self.program(recorder, index);
             let working = program.work(Arc::clone(&self.world), rng.random(), self.stop.clone());
-            let mount = Arc::clone(&self.kernel.mount);
-            self.programs.push(self.runtime.spawn(async move {
-                while mount.until_ready().await.is_err() {
-                    sleep(Duration::from_secs(1)).await;
-                }
-                working.await;
-            }));
+            self.start_when_mounted(working);
+        }
+    }
+
+    fn start_when_mounted(&mut self, program: impl Future<Output = ()> + Send + 'static) {
+        let mount = Arc::clone(&self.kernel.mount);
+        self.programs.push(self.runtime.spawn(async move {
+            while mount.until_ready().await.is_err() {
+                sleep(Duration::from_secs(1)).await;
+            }
+            program.await;
+        }));
+    }
+
+    pub(super) fn tree_program(&self, rng: &mut StdRng) -> TreeProgram {
+        TreeProgram {
+            kernel: Arc::clone(&self.kernel),
+            world: Arc::clone(&self.world),
+            machine: self.number,
+            rng: StdRng::from_rng(rng),
+            stop: self.stop.clone(),
+        }
+    }
+
+    /// Starts the programs that fill new directories, and that visit those of other machines.
+    pub(super) fn start_tree_programs(&mut self, rng: &mut StdRng) {
+        self.start_when_mounted(self.tree_program(rng).fill());
+        for changes in [false, true] {
+            self.start_when_mounted(self.tree_program(rng).visit(changes));
         }
     }
 

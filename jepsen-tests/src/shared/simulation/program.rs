@@ -66,7 +66,8 @@ impl SimulatedKernel {
             let place = (Ino::ROOT, name.as_bytes());
             self.mount.create(place, file, Caller::current()).await?;
         }
-        Ok(())
+        // Other machines would otherwise see only a prefix of the first changes in them.
+        self.mount.recall_all().await
     }
 
     /// Returns when the leader has decided on a lock and has carried out a change. The history shows neither.
@@ -102,7 +103,7 @@ impl SimulatedKernel {
     }
 
     /// Closes a file. As in the kernel, the program does not wait for the release.
-    async fn close(&self, handle: FileHandle) -> Result<()> {
+    pub(super) async fn close(&self, handle: FileHandle) -> Result<()> {
         // The locks of the workload belong to open files, so the process has none.
         let closed = self.mount.close(&handle, u64::MAX).await;
         let mount = Arc::clone(&self.mount);
@@ -110,7 +111,7 @@ impl SimulatedKernel {
         closed
     }
 
-    async fn read_all(&self, handle: &FileHandle) -> Result<Vec<u8>> {
+    pub(super) async fn read_all(&self, handle: &FileHandle) -> Result<Vec<u8>> {
         let mut contents = Vec::new();
         loop {
             let offset = contents.len() as u64;
@@ -138,7 +139,12 @@ impl SimulatedKernel {
         Ok(parse_records(&contents?, encode))
     }
 
-    async fn write_file(&self, ino: Ino, offset: Option<u64>, data: &[u8]) -> Result<MountAnswer> {
+    pub(super) async fn write_file(
+        &self,
+        ino: Ino,
+        offset: Option<u64>,
+        data: &[u8],
+    ) -> Result<MountAnswer> {
         let handle = self.mount.open(ino, libc::O_WRONLY).await?;
         let written = self.write(&handle, offset, data).await;
         written.and(self.close(handle).await)?;

@@ -22,6 +22,7 @@ pub(super) enum MountMode {
     Takeover,
     Standby,
     Shared,
+    WriteBehind,
     Follower,
     Snapshot,
     /// The retained state with this number.
@@ -124,6 +125,7 @@ impl SoakMachine {
             MountMode::Takeover => &["-f", "--takeover"],
             MountMode::Standby => &["-f", "--standby"],
             MountMode::Shared => &["-f", "--shared"],
+            MountMode::WriteBehind => &["-f", "-o", "shared,write_behind"],
             MountMode::Follower => &["-f", "-o", "ro"],
             MountMode::OfflineWriter => &["-f", "-o", "allow_offline"],
             MountMode::OfflineFollower => &["-f", "-o", "ro,allow_offline"],

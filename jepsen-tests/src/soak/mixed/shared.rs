@@ -40,6 +40,7 @@ impl MixedSoak {
         self.write_together()?;
         self.mount_missing_shared()?;
         self.move_directories_and_sleep()?;
+        self.write_behind()?;
         self.snapshot_without_leading()?;
         for machine in &self.machines[WRITERS] {
             compare_state(&machine.dir, &self.volume.model)
@@ -114,6 +115,34 @@ impl MixedSoak {
         written.add_to(&mut self.volume.model.tree, seeds);
         self.history.record(&self.volume.model);
         Ok(())
+    }
+
+    /// Fills new directories on a mount with write-behind, while its process is replaced, the leading mount changes,
+    /// and it is killed. All of that must arrive.
+    fn write_behind(&mut self) -> anyhow::Result<()> {
+        let at = self.choose_other();
+        self.unmount(at);
+        self.mount(at, MountMode::WriteBehind)?;
+        for disturbance in 0..4 {
+            self.direct_steps_to(at)?;
+            for directory in 0..2 {
+                self.carry_out(&SoakStep::RemoveDirectory { directory })?;
+            }
+            self.write_files()?;
+            match disturbance {
+                0 => self.replace_while_in_use(at),
+                1 => self.hand_leadership_over()?,
+                2 => self.replace_snapshot()?,
+                _ => {
+                    self.kill(at);
+                    self.mount_shared(at)?;
+                    self.find_writer()?;
+                    self.direct_steps_to(at)?;
+                }
+            }
+        }
+        self.sync();
+        self.find_writer()
     }
 
     fn move_directories_and_sleep(&mut self) -> anyhow::Result<()> {
