@@ -76,5 +76,7 @@ mod soak;
 mod stranded_data;
 mod volume_changes;
 mod warm_and_pin;
+mod watch;
+mod write_behind;
 mod write_once;
 mod zdb_server;

@@ -74,7 +74,7 @@ fn pid_of(cluster: &DevCluster, mount: &ClientMachine) -> i32 {
 }
 
 /// Repeats the command after a refusal, because a follower on a busy machine may fail to read the tail for a moment.
-fn replace(cluster: &DevCluster, mount: &ClientMachine, options: &str) {
+pub(crate) fn replace(cluster: &DevCluster, mount: &ClientMachine, options: &str) {
     let old = pid_of(cluster, mount);
     let line = format!("mount dev {} --replace {options}", mount.dir.display());
     wait_for_success("the replacement", || cluster.run(&line));

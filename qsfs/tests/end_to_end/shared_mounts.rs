@@ -550,6 +550,8 @@ fn options_that_contradict_sharing_are_refused() {
         ("--shared --tail-rate off", "needs the tail"),
         ("--shared -o allow_offline", "allow_offline"),
         ("--leader-async", "add --shared"),
+        ("--write-behind", "add --shared"),
+        ("-o never_lead", "add --shared"),
     ] {
         mount(options).code_is(2).fails_naming(&[cause]);
     }

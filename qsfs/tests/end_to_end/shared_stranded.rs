@@ -14,14 +14,14 @@ fn start(options: &str) -> Option<DevCluster> {
     Some(cluster)
 }
 
-fn stranded(cluster: &DevCluster) -> Result<usize, String> {
+pub(crate) fn stranded(cluster: &DevCluster) -> Result<usize, String> {
     let findings = cluster.status()?.findings.into_iter();
     Ok(findings
         .filter(|finding| finding.name == "DATA_STRANDED")
         .count())
 }
 
-fn wait_stranded(cluster: &DevCluster) {
+pub(crate) fn wait_stranded(cluster: &DevCluster) {
     wait_for("a finding about stranded data", || {
         holds(stranded(cluster)? == 1, "there is none")
     });
@@ -32,7 +32,7 @@ fn write(machine: &ClientMachine, name: &str) {
 }
 
 /// Kills the mount, and leaves its state directory to the next mount with this number.
-fn kill(cluster: &DevCluster, machine: &mut ClientMachine, number: u32) {
+pub(crate) fn kill(cluster: &DevCluster, machine: &mut ClientMachine, number: u32) {
     machine.signal(Signal::SIGKILL);
     wait_for("the mount to end", || holds(machine.has_ended(), "it runs"));
     let script = format!("rm dev/client-{number}/state/control.sock; umount -l client-{number}");

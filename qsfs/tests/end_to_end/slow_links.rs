@@ -307,3 +307,28 @@ fn a_dev_cluster_with_slow_links_is_used_like_any_other() {
     cluster.up();
     assert!(fs::read(&file).unwrap() == contents);
 }
+
+/// A laptop that had mounted first stayed the leader, and sent every shard over its thin uplink.
+#[test]
+fn the_mount_with_the_better_link_leads() {
+    let Some(cluster) = start(
+        "the_mount_with_the_better_link_leads",
+        "home",
+        AddressPlan::Ipv4,
+    ) else {
+        return;
+    };
+    cluster.create_volume("v", "");
+    let [laptop, server] =
+        [C1, Ams].map(|host| cluster.mount(host, "v", "--shared --write-behind"));
+    cluster.wait("the server to lead", || {
+        holds(server.leads(), "the laptop leads")
+    });
+    let file = cluster.noise("file", 24 * MB);
+    let sent = cluster.network.count_bytes(|| {
+        laptop.copy(&file);
+        laptop.sync();
+    });
+    assert_ratio("sent per byte", sent.sent_by(C1), 24 * MB, 1.0, 1.1);
+    server.compare(&file);
+}

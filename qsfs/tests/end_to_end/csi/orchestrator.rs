@@ -190,10 +190,19 @@ impl Orchestrator {
 
     /// At `~/NODE-VOLUME`.
     pub(super) fn stage(&self, node: &str, volume: &str, mode: Mode) -> Result<(), Status> {
+        self.stage_as(node, volume, capability(mode))
+    }
+
+    pub(super) fn stage_as(
+        &self,
+        node: &str,
+        volume: &str,
+        capability: csi::VolumeCapability,
+    ) -> Result<(), Status> {
         let request = csi::NodeStageVolumeRequest {
             volume_id: volume.into(),
             staging_target_path: self.path(&format!("{node}-{volume}")),
-            volume_capability: Some(capability(mode)),
+            volume_capability: Some(capability),
             secrets: [("kit".into(), self.kit(volume))].into(),
         };
         self.call(self.node(node).node_stage_volume(request))

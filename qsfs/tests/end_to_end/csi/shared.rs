@@ -82,3 +82,30 @@ fn pods_of_a_shared_volume_are_replaced_one_by_one() {
         retried(|| k8s.unstage("n3", volume));
     }
 }
+
+#[test]
+fn a_storage_class_with_write_behind_serves_all_access_modes() {
+    let test = "shared::a_storage_class_with_write_behind_serves_all_access_modes";
+    let Some(k8s) = Orchestrator::start(test) else {
+        return;
+    };
+    let stage = |node, mode| {
+        let mut capability = capability(mode);
+        capability.mount.as_mut().unwrap().mount_flags = vec!["write_behind".into()];
+        retried(|| k8s.stage_as(node, "a", capability.clone()));
+    };
+    retried(|| k8s.create(claim("a", "")));
+    stage("n1", SHARED);
+    stage("n2", SHARED);
+    k8s.cluster
+        .shell("mkdir n2-a/new; echo queued > n2-a/new/file");
+    assert_ne!(k8s.cluster.shell("find n2 -name '*.queue'"), "");
+    // The node sends what its dead mount has left, and then keeps nothing.
+    signal_mount(&k8s, "n2-a", Signal::SIGKILL);
+    retried(|| k8s.unstage("n2", "a"));
+    assert_eq!(k8s.cluster.shell("find n2 -type f"), "");
+    retried(|| k8s.unstage("n1", "a"));
+    stage("n3", WRITER);
+    assert_eq!(k8s.cluster.shell("cat n3-a/new/file"), "queued\n");
+    retried(|| k8s.unstage("n3", "a"));
+}
