@@ -31,7 +31,8 @@ bench *ARGS:
 
 # Measure pushes, reads and repairs over emulated links, such as `just bench-wan home push`; needs root; --help lists ARGS
 bench-wan *ARGS:
-    cargo build --release && cargo run -p qsfs-jepsen-tests --bin qsfs-bench-wan -- --program target/release/qsfs {{ARGS}}
+    -tools/bench-moosefs target/moosefs
+    cargo build --release && QSFS_MOOSEFS="{{justfile_directory()}}/target/moosefs" cargo run -p qsfs-jepsen-tests --bin qsfs-bench-wan -- --program target/release/qsfs {{ARGS}}
 
 # Compare the S3 gateway with SeaweedFS and Garage (on PATH, or installed with micromamba); --help lists ARGS
 bench-s3 *ARGS:

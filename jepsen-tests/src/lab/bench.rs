@@ -8,6 +8,7 @@ mod route_change;
 mod rows;
 mod shared;
 mod table;
+mod write_behind;
 
 pub use table::markdown;
 
@@ -64,6 +65,8 @@ pub enum BenchRow {
     Admin,
     /// Time until reads and pushes are at full speed after the client has moved to the profile from a shorter route
     Move,
+    /// Speed of --write-behind beside an unshared mount and the MooseFS in QSFS_MOOSEFS, and the choice of the leader
+    Behind,
 }
 
 /// What to measure with.
@@ -197,7 +200,12 @@ pub fn run(
     let mut has_all = true;
     for row in wanted.iter().filter(|row| **row != BenchRow::Bare) {
         let is_shared = [BenchRow::Shared, BenchRow::Leading].contains(row);
-        for &clients in if is_shared { &options.mounts[..] } else { &[2] } {
+        let counts = match row {
+            _ if is_shared => &options.mounts[..],
+            BenchRow::Behind => &[4],
+            _ => &[2],
+        };
+        for &clients in counts {
             let measured = catch_unwind(AssertUnwindSafe(|| {
                 let network = options.network(profile, clients);
                 let mut cluster = LabCluster::start(&options.program, network);

@@ -405,9 +405,14 @@ impl LabMount<'_> {
         self.shared_report()["leads"] == true
     }
 
+    /// The mount point.
+    pub(crate) fn root(&self) -> PathBuf {
+        self.cluster.home(self.host).join(&self.volume)
+    }
+
     /// The place on the volume of the file that has the same name as `source`.
     pub fn path_of(&self, source: impl AsRef<Path>) -> PathBuf {
-        let dir = self.cluster.home(self.host).join(&self.volume);
+        let dir = self.root();
         dir.join(source.as_ref().file_name().unwrap_or_default())
     }
 

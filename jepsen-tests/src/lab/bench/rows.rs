@@ -71,6 +71,7 @@ pub(super) fn measure(
         BenchRow::Leading => bench.leading(),
         BenchRow::Disaster => bench.disaster(),
         BenchRow::Admin => bench.admin(),
+        BenchRow::Behind => bench.write_behind(),
         BenchRow::Move => bench.route_change(),
     }
 }

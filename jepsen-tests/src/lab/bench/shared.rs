@@ -55,7 +55,7 @@ fn leader_of(mounts: &[LabMount]) -> Result<usize, String> {
 }
 
 /// Returns the time of a `mkdir`.
-fn make_directory(mount: &LabMount) -> Duration {
+pub(super) fn make_directory(mount: &LabMount) -> Duration {
     let path = mount.path_of(format!("dir-{}", rand::random::<u64>()));
     timed(|| fs::create_dir(path).expect("a directory can be made"))
 }
