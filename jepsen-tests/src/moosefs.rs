@@ -56,7 +56,8 @@ impl MooseFs {
         fs::create_dir_all(dir.join("chunks"))?;
         fs::write(dir.join("disks"), format!("{}/chunks\n", dir.display()))?;
         let settings = format!(
-            "MASTER_HOST = {}\nCSSERV_LISTEN_PORT = {port}\nHDD_CONF_FILENAME = {}/disks\nHDD_LEAVE_SPACE_DEFAULT = 1MiB",
+            "MASTER_HOST = {}\nCSSERV_LISTEN_PORT = {port}\nHDD_CONF_FILENAME = {}/disks\n\
+             HDD_LEAVE_SPACE_DEFAULT = 1MiB",
             self.master,
             dir.display()
         );

@@ -38,8 +38,8 @@ fn every_kind_of_mount_lists_the_changed_paths_from_a_position() {
     let Some((cluster, [leader, writer])) = start([&[], &[]]) else {
         return;
     };
-    let prepare = "mkdir -p watched/old/deep outside/dir; cd watched; touch old/deep/file old/gone ../outside/dir/file; \
-                   ln old/deep/file second";
+    let prepare = "mkdir -p watched/old/deep outside/dir; cd watched; touch old/deep/file old/gone; \
+                   touch ../outside/dir/file; ln old/deep/file second";
     shell(&writer.dir, prepare);
     let follower = ClientMachine::mount(&cluster, 3, &["-o", "ro"]);
     let wait_until_shown = |name: &str| {
@@ -50,8 +50,9 @@ fn every_kind_of_mount_lists_the_changed_paths_from_a_position() {
     wait_until_shown("watched/second");
     let mounts = [&leader, &writer, &follower];
     let positions = mounts.map(|mount| once(&cluster, mount, "").1);
-    let work = "cd watched; echo x >> old/deep/file; echo x >> ../outside/dir/file; rm old/gone; echo x > 'a new file'; \
-                mv 'a new file' renamed; chmod 700 old; mv ../outside/dir arrived; cat second; touch ../done";
+    let work = "cd watched; echo x >> old/deep/file; echo x >> ../outside/dir/file; rm old/gone; \
+                echo x > 'a new file'; mv 'a new file' renamed; chmod 700 old; mv ../outside/dir arrived; \
+                cat second; touch ../done";
     shell(&writer.dir, work);
     wait_until_shown("done");
     let expected = [

@@ -51,8 +51,8 @@ fn a_new_tree_is_the_same_on_every_machine() {
     };
     let source = "mkdir -p source/a/b; cd source; for n in $(seq 40); do head -c ${n}000 /dev/urandom > a/b/$n; done; \
                   head -c 9M /dev/urandom > large; ln large hard; ln -s a/b soft; chmod 4711 a/b/1; \
-                  printf 'out: a/b/2\\n\\tcp a/b/2 out\\n' > Makefile; tar -cf ../source.tar .; git init -q; git add .; \
-                  git -c user.name=test -c user.email=test@localhost commit -qm files";
+                  printf 'out: a/b/2\\n\\tcp a/b/2 out\\n' > Makefile; tar -cf ../source.tar .; git init -q; \
+                  git add .; git -c user.name=test -c user.email=test@localhost commit -qm files";
     shell(cluster.base(), source);
     for (writer, reader, name) in [(&owner, &leader, "one"), (&leader, &owner, "two")] {
         let work = format!(

@@ -1,8 +1,8 @@
 //! The trees that shared mounts own, and change without waiting for the leading mount.
 //!
 //! A tree consists of a new inode, its *root*, and of inode numbers that are reserved for what its owner creates below
-//! the root. No name crosses its border, so the number of an inode tells who owns it. All trees are in one row, of which
-//! the namespace keeps a copy in memory. Snapshots do not keep that row.
+//! the root. No name crosses its border, so the number of an inode tells who owns it. All trees are in one row, of
+//! which the namespace keeps a copy in memory. Snapshots do not keep that row.
 
 use super::members::{CallId, MountId};
 use super::rows::{self, MetaRow, OWNERS_KEY};

@@ -95,7 +95,7 @@ impl Leader {
                 });
             match executed {
                 Err(FsError::Apply(error)) if !matches!(error, ApplyError::Table(_)) => {
-                    tracing::error!(%error, root = root.0, "a queued operation of a shared mount does not fit its tree");
+                    tracing::error!(%error, root = root.0, "a queued operation does not fit its tree");
                     return Ok(Answer::Lost(Some(root)));
                 }
                 executed => executed?,

@@ -1,8 +1,8 @@
 //! Checks what other machines see of the trees that mounts with write-behind fill.
 //!
-//! A *job* makes a directory, and then works in rounds. Each round creates a file and appends its number to a log. After
-//! one round, the job makes a marker outside of the directory. A *look* reads the marker, the log and the files, in this
-//! order. So whatever it finds first, it must also find all that the job had done before.
+//! A *job* makes a directory, and then works in rounds. Each round creates a file and appends its number to a log.
+//! After one round, the job makes a marker outside of the directory. A *look* reads the marker, the log and the files,
+//! in this order. So whatever it finds first, it must also find all that the job had done before.
 
 use super::{SharedRule, SharedViolation};
 use std::collections::BTreeSet;

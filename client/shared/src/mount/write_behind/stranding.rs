@@ -1,7 +1,7 @@
 //! Keeps the queued work of a tree that the mount has lost, as ordinary files in the state directory.
 //!
-//! A file of which a part had been sent has a hole in the place of that part. A file whose name is not known any more is
-//! called `inode-N`.
+//! A file of which a part had been sent has a hole in the place of that part. A file whose name is not known any more
+//! is called `inode-N`.
 
 use super::Stage;
 use super::queue::{Queue, remove_dir};
@@ -22,8 +22,8 @@ use std::path::{Path, PathBuf};
 
 /// The name of each directory with stranded work of write-behind begins with this.
 pub const STRANDED_PREFIX: &str = "write-behind-";
-pub(super) const STRANDED: &str = "another machine has changed a new directory or file while this mount was cut off, so \
-                                   the changes that were still queued for it are stranded; see `qsfs cache status`";
+pub(super) const STRANDED: &str = "changes that write-behind had queued are stranded, because another machine has \
+                                   taken their directory over while this mount was cut off; see `qsfs cache status`";
 
 type Place = (Ino, Vec<u8>);
 
