@@ -13,6 +13,7 @@ use qsfs_proto::identity::{Identity, IdentityError};
 use qsfs_proto::join::Joiner;
 use qsfs_proto::renewal::{self, IdentityDir, IdentityStore, RenewalError};
 use qsfs_zstor::id::ClientId;
+use qsfs_zstor::random::os_rng;
 use std::path::Path;
 
 /// What the operator has to do when the certificate has expired.
@@ -35,7 +36,7 @@ pub async fn renew_certificate(data: &Path, token: Option<&str>) -> Result<Ident
         Some(token) => join_again(data, &config, &current, token).await?,
         None => {
             check(&current)?;
-            let own = ClientId::random(&mut rand::rng());
+            let own = ClientId::random(&mut os_rng());
             let client = MetadClient::new(config.metad, &current, own)?;
             renewal::request(&client, &current).await?
         }

@@ -21,6 +21,7 @@ use qsfs_proto::join::Joiner;
 use qsfs_proto::token::JoinToken;
 use qsfs_zdb::engine::{Engine, EngineOptions};
 use qsfs_zstor::id::{AgentId, BackendId, ClientId, ClusterId, Salt};
+use qsfs_zstor::random::os_rng;
 use std::collections::BTreeSet;
 use std::net::{SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
@@ -60,7 +61,7 @@ pub async fn join(options: AgentJoinOptions) -> Result<JoinedAgent, AgentError> 
     let client = MetadClient::new(
         config.metad.clone(),
         &identity,
-        ClientId::random(&mut rand::rng()),
+        ClientId::random(&mut os_rng()),
     )?;
     register(&data, &mut config, &client).await?;
     let ids = config.backend.iter().map(|backend| backend.id);
@@ -146,7 +147,7 @@ pub(crate) fn absolute(dir: &Path) -> Result<PathBuf, AgentError> {
 }
 
 pub(crate) fn new_backend(spec: &BackendSpec, dir: PathBuf) -> HostedConfig {
-    let mut rng = rand::rng();
+    let mut rng = os_rng();
     let name = Salt::random(&mut rng).to_string();
     HostedConfig {
         id: None,

@@ -41,6 +41,7 @@ use qsfs_zdb::client::ClientTls;
 use qsfs_zdb::engine::{Engine, EngineOptions};
 use qsfs_zdb::server::{Admin, ServerConfig};
 use qsfs_zstor::id::{AgentId, BackendId, ClientId, ClusterId};
+use qsfs_zstor::random::os_rng;
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
@@ -101,7 +102,7 @@ async fn serve_with(
     let client = MetadClient::new(
         config.metad.clone(),
         &identity,
-        ClientId::random(&mut rand::rng()),
+        ClientId::random(&mut os_rng()),
     )?;
     let engine = Engine::open(EngineOptions::default()).map_err(|error| AgentError::Backend {
         path: data.path().to_owned(),

@@ -16,6 +16,7 @@ use qsfs_proto::context::Context;
 use qsfs_proto::join::Joiner;
 use qsfs_proto::token::JoinToken;
 use qsfs_zstor::id::{ClusterId, MetadId};
+use qsfs_zstor::random::os_rng;
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
@@ -37,7 +38,7 @@ pub async fn bootstrap(options: BootstrapOptions) -> Result<Bootstrapped, NodeEr
     settings::check_certificate_life(life)?;
     let advertise = advertised_address(&options.listen, options.advertise.as_deref())?;
     let dir = DataDir::lock_new(&options.data)?;
-    let cluster = ClusterId::random(&mut rand::rng());
+    let cluster = ClusterId::random(&mut os_rng());
     let authority = CertificateAuthority::create(cluster)?;
     let id = MetadId(1);
     let identity = authority.issue_for(Role::Metad, &id.to_string(), life)?;
@@ -53,7 +54,7 @@ pub async fn bootstrap(options: BootstrapOptions) -> Result<Bootstrapped, NodeEr
             cluster,
             fingerprint,
             endpoints,
-            &mut rand::rng(),
+            &mut os_rng(),
         )?);
     }
     let node = NodeFile::new(

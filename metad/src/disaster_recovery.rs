@@ -34,6 +34,7 @@ use qsfs_proto::context::Context;
 use qsfs_proto::identity::Identity;
 use qsfs_proto::token::JoinToken;
 use qsfs_zstor::id::{ClientId, MetadId};
+use qsfs_zstor::random::{os_random, os_rng};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::time::Duration;
@@ -353,7 +354,7 @@ impl LiveMetads {
             ..Timing::default()
         };
         let client = |endpoints: Vec<String>| {
-            let own = ClientId::from_bytes(rand::random());
+            let own = ClientId::from_bytes(os_random());
             MetadClient::with_timing(endpoints, &admin, own, timing)
         };
         if others.is_empty() {
@@ -425,7 +426,7 @@ async fn first_entries(
             authority.cluster(),
             authority.fingerprint(),
             vec![node.advertise.clone()],
-            &mut rand::rng(),
+            &mut os_rng(),
         )?;
         let create = Mutation::CreateToken {
             hash: token.secret_hash(),

@@ -21,6 +21,7 @@ use qsfs_zdb::server::FORMER_LABEL_PREFIX;
 use qsfs_zstor::codec::MessagePlace;
 use qsfs_zstor::id::{BackendId, Epoch, VolumeId};
 use qsfs_zstor::key::VolumeKey;
+use qsfs_zstor::random::os_rng;
 use qsfs_zstor::record::EncodingRecord;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -194,7 +195,7 @@ impl ClusterLabel {
 
     pub(crate) fn seal(&self) -> Result<Vec<u8>, LabelError> {
         let own = self.key();
-        let rng = &mut rand::rng();
+        let rng = &mut os_rng();
         let mut messages = vec![
             PLACE
                 .seal(&own, &postcard::to_stdvec(self).map_err(other)?, rng)

@@ -12,6 +12,7 @@ use qsfs_proto::join::{Joiner, join};
 use qsfs_proto::renewal;
 use qsfs_proto::token::JoinToken;
 use qsfs_zstor::id::ClientId;
+use qsfs_zstor::random::os_rng;
 use serde_json::json;
 use std::path::{Path, PathBuf};
 
@@ -160,7 +161,7 @@ async fn renew_cluster_file(
         }
         (None, None) => {
             current.check_not_ended(units::now_ms(), EXPIRED_ADVICE)?;
-            let client = context.client(ClientId::random(&mut rand::rng()))?;
+            let client = context.client(ClientId::random(&mut os_rng()))?;
             renewal::request(&client, current).await?
         }
     };

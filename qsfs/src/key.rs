@@ -15,6 +15,7 @@ use qsfs_proto::context::Context;
 use qsfs_volume::kit::RecoveryKit;
 use qsfs_volume::store::layout::StateDir;
 use qsfs_zstor::id::VolumeName;
+use qsfs_zstor::random::os_rng;
 use std::path::{Path, PathBuf};
 
 #[derive(Debug, Subcommand)]
@@ -180,7 +181,7 @@ async fn verify(path: &Path, cluster: Option<&Path>) -> anyhow::Result<()> {
             None => endpoints::with_known(kit.context(), None),
         }
     };
-    let client = context.client(qsfs_zstor::id::ClientId::random(&mut rand::rng()))?;
+    let client = context.client(qsfs_zstor::id::ClientId::random(&mut os_rng()))?;
     let volume = client.volume_by_id(kit.volume_id).await;
     let volume = volume
         .map_err(|error| lookup_error(&error, &context, file.as_ref().map(|(path, _)| path)))?;

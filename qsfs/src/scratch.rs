@@ -12,6 +12,7 @@ use qsfs_volume::VolumeOptions;
 use qsfs_volume::control::{Client, Report, requests};
 use qsfs_volume::store::layout::StateDir;
 use qsfs_zstor::id::{ClientId, VolumeName};
+use qsfs_zstor::random::os_rng;
 use std::fs::{self, File};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
@@ -109,7 +110,7 @@ impl ScratchVolume {
         let (dir, _in_use) = private_dir(&parent)
             .with_context(|| format!("creating a directory in {}", parent.display()))?;
         if let Some(state) = arguments.state {
-            let client = context.client(ClientId::random(&mut rand::rng()))?;
+            let client = context.client(ClientId::random(&mut os_rng()))?;
             let volume = client.volume(&arguments.volume).await?;
             options.retained_state = Some(find_state(&client, &volume, state).await?.number);
             live = None;

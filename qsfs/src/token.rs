@@ -10,6 +10,7 @@ use qsfs_proto::api::{Mutation, Role};
 use qsfs_proto::text;
 use qsfs_proto::token::JoinToken;
 use qsfs_zstor::id::VolumeName;
+use qsfs_zstor::random::os_rng;
 use serde_json::json;
 use std::fs::File;
 use std::io::Read;
@@ -141,13 +142,7 @@ async fn new_token(connection: &ClusterConnection, role: Role) -> anyhow::Result
     let identity = connection.context().identity();
     let cluster = identity.cluster();
     let ca = identity.ca_fingerprint()?;
-    Ok(JoinToken::new(
-        role,
-        cluster,
-        ca,
-        endpoints,
-        &mut rand::rng(),
-    )?)
+    Ok(JoinToken::new(role, cluster, ca, endpoints, &mut os_rng())?)
 }
 
 /// Creates a token. metad receives only the hash of its secret.

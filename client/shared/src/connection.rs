@@ -13,6 +13,7 @@ use crate::host::ByteStream;
 use qsfs_zstor::codec::MessagePlace;
 use qsfs_zstor::id::{Epoch, VolumeId};
 use qsfs_zstor::key::VolumeKey;
+use qsfs_zstor::random::{os_random, os_rng};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::io;
@@ -107,7 +108,7 @@ pub(crate) async fn secure<Out, In>(
     (volume, key): (VolumeId, VolumeKey),
     epoch: Epoch,
 ) -> Result<Connection<Out, In>, ConnectionError> {
-    let own: [u8; NONCE_BYTES] = rand::random();
+    let own: [u8; NONCE_BYTES] = os_random();
     stream
         .write_all(&[&[LINK_VERSION][..], &own].concat())
         .await?;
@@ -178,7 +179,7 @@ impl<T: Serialize> Sender<T> {
             Self::Remote(sealed) => sealed,
         };
         let plain = postcard::to_stdvec(&message).map_err(ConnectionError::malformed)?;
-        let cipher = sealed.place.seal(&sealed.key, &plain, &mut rand::rng());
+        let cipher = sealed.place.seal(&sealed.key, &plain, &mut os_rng());
         let cipher = cipher.map_err(ConnectionError::malformed)?;
         sealed.place.number += 1;
         let length = u32::try_from(cipher.len()).map_err(ConnectionError::malformed)?;

@@ -7,6 +7,7 @@ use data_encoding::{BASE32_NOPAD, HEXLOWER};
 use qsfs_fs::filesystem::{Caller, FileSystem, FsError};
 use qsfs_fs::namespace::{Ino, XattrMode};
 use qsfs_proto::ErrorKind;
+use qsfs_zstor::random::os_random;
 use serde::{Deserialize, Serialize};
 
 const XATTR_PREFIX: &str = "trusted.qsfs.s3.key.";
@@ -89,8 +90,8 @@ impl AccessKey {
     /// Makes a random key, whose id and secret have the lengths that programs know from AWS.
     pub fn generate(name: String, buckets: Option<Vec<String>>, read_only: bool) -> Self {
         Self {
-            id: format!("QSFS{}", BASE32_NOPAD.encode(&rand::random::<[u8; 10]>())),
-            secret: HEXLOWER.encode(&rand::random::<[u8; 20]>()),
+            id: format!("QSFS{}", BASE32_NOPAD.encode(&os_random::<[u8; 10]>())),
+            secret: HEXLOWER.encode(&os_random::<[u8; 20]>()),
             buckets,
             read_only,
             name,

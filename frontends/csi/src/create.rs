@@ -20,6 +20,7 @@ use qsfs_admin::policy::{self, ChosenPolicy};
 use qsfs_admin::volume;
 use qsfs_fs::filesystem::{AttributeChange, Caller};
 use qsfs_volume::control::SnapshotAction;
+use qsfs_zstor::random::os_rng;
 
 use qsfs_fs::namespace::Ino;
 use qsfs_fs::tree_copy::copy_tree;
@@ -110,7 +111,7 @@ impl Provisioner {
             id,
             name: name.parse()?,
             policy,
-            key_id: KeyId::random(&mut rand::rng()),
+            key_id: KeyId::random(&mut os_rng()),
             settings,
         };
         if let Err(error) = connection.client().mutate(creation).await {

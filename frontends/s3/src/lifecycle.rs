@@ -5,6 +5,7 @@ use crate::metadata::{TextMap, timestamp};
 use crate::protocol::headers::{format_date, seconds};
 use crate::protocol::url::url_encode;
 use qsfs_fs::namespace::{Attributes, Time};
+use qsfs_zstor::random::os_random;
 use s3s::dto::{self, LifecycleRule};
 use s3s::{S3Result, s3_error};
 use serde::{Deserialize, Serialize};
@@ -135,7 +136,7 @@ impl Lifecycle {
             check_rule(rule)?;
             let id = rule
                 .id
-                .get_or_insert_with(|| format!("{:016x}", rand::random::<u64>()));
+                .get_or_insert_with(|| format!("{:016x}", os_random::<u64>()));
             if id.chars().count() > ID_CHARS_MAX || !ids.insert(id.clone()) {
                 return Err(s3_error!(
                     InvalidArgument,

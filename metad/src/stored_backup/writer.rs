@@ -17,6 +17,7 @@ use qsfs_zstor::codec::ObjectIds;
 use qsfs_zstor::id::{DatafileId, Epoch, Salt, Stream, VolumeId};
 use qsfs_zstor::placement::{Candidate, choose, narrowed_geometry};
 use qsfs_zstor::policy::Policy;
+use qsfs_zstor::random::os_rng;
 use qsfs_zstor::record::EncodingRecord;
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -351,7 +352,7 @@ impl BackupWriter {
                 stream: outgoing.base_ms.map_or(Stream::Data, |_| Stream::Meta),
                 datafile: DatafileId(time_ms),
                 epoch: Epoch(outgoing.base_ms.unwrap_or(0)),
-                salt: Salt::random(&mut rand::rng()),
+                salt: Salt::random(&mut os_rng()),
             };
             let key = label.key();
             let candidates = self.candidates(backends);

@@ -41,6 +41,7 @@ use qsfs_metad_state::state::command::MemberRow;
 use qsfs_metad_state::state::kv::{Kv, KvError};
 use qsfs_metad_state::state::{ChangedKeys, State};
 use qsfs_zstor::id::MetadId;
+use qsfs_zstor::random::os_random;
 use rows::{MemoryPressure, Rows, View};
 use serde::{Deserialize, Serialize};
 use snapshot::Meta;
@@ -220,7 +221,7 @@ impl StateMachine {
         let kv = load_generation(&env, &state, 0, backup, |_| Ok(()))?;
         make_current(&env, &state, &kv)?;
         let mut changes = State::new(&kv);
-        changes.restart_cluster(env.clock.now_ms() / 1_000, rand::random(), member)?;
+        changes.restart_cluster(env.clock.now_ms() / 1_000, os_random(), member)?;
         let (mut batch, _) = changes.into_changes();
         // The new cluster begins with an empty log: no entry is applied, and there are no voters yet.
         batch.insert(RAFT_ROW, None);

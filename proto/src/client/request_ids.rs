@@ -2,6 +2,7 @@
 
 use crate::server::RequestId;
 use qsfs_zstor::id::ClientId;
+use qsfs_zstor::random::os_random;
 use std::collections::BTreeSet;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
@@ -35,7 +36,7 @@ impl RequestIds {
     pub(super) fn new(client: ClientId) -> Self {
         Self {
             client,
-            session: rand::random(),
+            session: os_random(),
             sequences: Mutex::default(),
         }
     }

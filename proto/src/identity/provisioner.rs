@@ -5,6 +5,7 @@
 
 use super::{PeerIdentity, Role};
 use qsfs_zstor::id::VolumeId;
+use qsfs_zstor::random::os_random;
 
 /// The subject of a provisioner's certificate. The role of that certificate is client.
 pub const SUBJECT: &str = "provisioner";
@@ -12,7 +13,7 @@ const MARK: &[u8; 6] = b"provis";
 
 /// A random id that [`owns`] accepts.
 pub fn new_volume_id() -> VolumeId {
-    let mut id: [u8; 16] = rand::random();
+    let mut id: [u8; 16] = os_random();
     id[16 - MARK.len()..].copy_from_slice(MARK);
     VolumeId::from_bytes(id)
 }

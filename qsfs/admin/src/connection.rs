@@ -11,6 +11,7 @@ use qsfs_proto::renewal::{
     ClusterFile, IdentityStore as _, RenewalState, RenewalStep, plan, request,
 };
 use qsfs_zstor::id::{ClientId, VolumeId, VolumeName};
+use qsfs_zstor::random::os_rng;
 use std::fmt::Display;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -36,7 +37,7 @@ fn reads_within(read: Duration) -> Timing {
 
 fn new_client(context: &Context, timing: Timing) -> Result<MetadClient, MetadError> {
     // metad needs a client id to apply each request exactly once. This id is used only for this run.
-    let own = ClientId::random(&mut rand::rng());
+    let own = ClientId::random(&mut os_rng());
     MetadClient::with_timing(
         context.endpoints().to_vec(),
         context.identity(),
@@ -92,7 +93,7 @@ impl ClusterConnection {
             .context
             .clone()
             .with_endpoints(endpoints)
-            .client(ClientId::random(&mut rand::rng()))?;
+            .client(ClientId::random(&mut os_rng()))?;
         Ok(Self { client, ..self })
     }
 

@@ -9,6 +9,7 @@ use qsfs_volume::session::Session;
 use qsfs_volume::store::layout::StateDir;
 use qsfs_volume::{Volume, VolumeOptions};
 use qsfs_zstor::id::{ClientId, VolumeName};
+use qsfs_zstor::random::os_rng;
 use std::path::{Path, PathBuf};
 
 /// The files that the user has given for a volume. The default is used for a field that is `None`.
@@ -84,7 +85,7 @@ pub async fn check_volume(options: &VolumeOptions) -> anyhow::Result<()> {
         // itself.
         return Ok(());
     }
-    let client = context.client(ClientId::random(&mut rand::rng()))?;
+    let client = context.client(ClientId::random(&mut os_rng()))?;
     match client.volume(&options.volume).await {
         Err(error @ MetadError::NoSuchVolume(_)) => Err(error.into()),
         Ok(_) => {

@@ -10,6 +10,7 @@ use qsfs_zstor::id::{KeyId, VolumeId, VolumeName};
 use qsfs_zstor::key::VolumeKey;
 use qsfs_zstor::placement::RequiredSurvival;
 use qsfs_zstor::policy::Geometry;
+use qsfs_zstor::random::os_rng;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -87,11 +88,11 @@ pub async fn create(
         );
     }
     let policy = policy::choose_and_warn(connection, new.geometry, new.survive, &warn).await?;
-    let key_id = KeyId::random(&mut rand::rng());
+    let key_id = KeyId::random(&mut os_rng());
     let created = connection
         .client()
         .mutate(Mutation::CreateVolume {
-            id: VolumeId::random(&mut rand::rng()),
+            id: VolumeId::random(&mut os_rng()),
             name: new.name,
             policy,
             key_id,
@@ -127,7 +128,7 @@ pub async fn write_kit(
 ) -> anyhow::Result<()> {
     let identity = connection.kit_identity(volume.id).await?;
     let endpoints = endpoints::for_kit(connection, None, &warn).await;
-    let key = VolumeKey::generate(&mut rand::rng());
+    let key = VolumeKey::generate(&mut os_rng());
     let kit = create_kit(volume, key, endpoints, identity);
     kit.save(path)?;
     if keep_copy {

@@ -16,6 +16,7 @@ use qsfs_volume::fetch::Fetcher;
 use qsfs_volume::internal::probe::round_trip;
 use qsfs_volume::store::layout::StateDir;
 use qsfs_zstor::id::{ClientId, DatafileId, LocationName};
+use qsfs_zstor::random::os_rng;
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
@@ -42,7 +43,7 @@ impl BenchConnection {
         let metad = Arc::new(
             connection
                 .context()
-                .client(ClientId::random(&mut rand::rng()))?,
+                .client(ClientId::random(&mut os_rng()))?,
         );
         let cluster: Arc<dyn Cluster> = metad.clone();
         let connector = Arc::new(ZdbConnector {

@@ -3,6 +3,7 @@
 use super::workloads::Stop;
 use crate::write_back;
 use anyhow::Context as _;
+use qsfs_zstor::random::os_random;
 use std::fs::{self, DirBuilder};
 use std::io;
 use std::os::unix::fs::DirBuilderExt as _;
@@ -26,7 +27,7 @@ pub(super) struct WorkDirs {
 impl WorkDirs {
     /// Chooses the paths, and creates nothing yet.
     pub(super) fn new(dir: &Path, state_dir: &Path) -> Self {
-        let name = format!("qsfs-bench-{:016x}", rand::random::<u64>());
+        let name = format!("qsfs-bench-{:016x}", os_random::<u64>());
         Self {
             mount: dir.join(&name),
             disk: state_dir.join(&name),

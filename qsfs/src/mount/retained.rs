@@ -18,6 +18,7 @@ use qsfs_volume::error::MountError;
 use qsfs_volume::kit::RecoveryKit;
 use qsfs_volume::store::layout::StateDir;
 use qsfs_zstor::id::ClientId;
+use qsfs_zstor::random::os_rng;
 use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
@@ -95,7 +96,7 @@ impl SourceMount<'_> {
         {
             context = context.with_identity(kit.identity);
         }
-        let client = context.client(ClientId::random(&mut rand::rng()))?;
+        let client = context.client(ClientId::random(&mut os_rng()))?;
         let volume = client.volume(&self.source.volume).await?;
         find_state(&client, &volume, name).await
     }

@@ -9,6 +9,7 @@ use qsfs_volume::kit::RecoveryKit;
 use qsfs_volume::state::{self, ClientFile};
 use qsfs_volume::store::layout::StateDir;
 use qsfs_zstor::id::{ClientId, VolumeId, VolumeName};
+use qsfs_zstor::random::os_rng;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -57,7 +58,7 @@ fn client_file(dir: &Path) -> Option<ClientFile> {
 
 /// The id of the volume that has this name now; `None` if there is none, or if metad does not answer soon.
 pub(crate) async fn present_id(context: &Context, name: &VolumeName) -> Option<VolumeId> {
-    let client = context.client(ClientId::random(&mut rand::rng())).ok()?;
+    let client = context.client(ClientId::random(&mut os_rng())).ok()?;
     let asked = tokio::time::timeout(LOOKUP_WAIT_MAX, client.volume(name)).await;
     Some(asked.ok()?.ok()?.id)
 }
@@ -87,7 +88,7 @@ pub(crate) async fn follow_source(
     if has_expired || (dirs.is_empty() && beside(&saved_kit).is_empty()) {
         return Ok(named);
     }
-    let client = context.client(ClientId::random(&mut rand::rng()))?;
+    let client = context.client(ClientId::random(&mut os_rng()))?;
     let volume = if named.exists() {
         // If the lookup fails, use the existing directory. The mount checks which volume it belongs to, and explains
         // errors better.

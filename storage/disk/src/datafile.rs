@@ -44,6 +44,8 @@ use crate::atomic_file::ReplaceError;
 use crate::media::{Media, OpenMode};
 use frame::FileHeader;
 use layout::{AppendLayout, DirectIo};
+use rand::rngs::OsRng;
+use rand::{Rng as _, TryRngCore as _};
 use reader::SharedFile;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -218,7 +220,7 @@ impl Datafile {
             .map_err(fail("create"))?;
         let file_header = FileHeader {
             header,
-            salt: rand::random(),
+            salt: OsRng.unwrap_err().random(),
         };
         file.write_all_at(&file_header.encode(), 0)
             .map_err(fail("write the header of"))?;

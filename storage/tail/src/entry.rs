@@ -6,6 +6,7 @@ use qsfs_types::api::SegmentId;
 use qsfs_zstor::codec::{ChunkError, MessagePlace};
 use qsfs_zstor::id::{DatafileId, VolumeId};
 use qsfs_zstor::key::VolumeKey;
+use qsfs_zstor::random::os_rng;
 use serde::{Deserialize, Serialize};
 
 /// A journal record, or file contents that the next record needs.
@@ -44,7 +45,7 @@ impl EntryId {
     pub fn seal(self, key: &VolumeKey, items: &[TailItem]) -> Result<Bytes, ChunkError> {
         Ok(self
             .place()
-            .seal(key, &protocol::encode(&items), &mut rand::rng())?
+            .seal(key, &protocol::encode(&items), &mut os_rng())?
             .into())
     }
 

@@ -19,4 +19,6 @@ pub mod key;
 pub mod piece;
 pub mod placement;
 pub mod policy;
+#[doc(hidden)]
+pub mod random;
 pub mod record;

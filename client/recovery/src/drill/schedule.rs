@@ -8,6 +8,7 @@ use qsfs_volume::control::{Client, ControlError, requests};
 use qsfs_volume::kit::{KitError, RecoveryKit};
 use qsfs_volume::store::layout::StateDir;
 use qsfs_zstor::id::ClientId;
+use qsfs_zstor::random::os_rng;
 use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -87,7 +88,7 @@ impl DrillScheduler {
             Some(file) => Context::load(file)?,
             None => kit.context(),
         };
-        let client = context.client(ClientId::random(&mut rand::rng()))?;
+        let client = context.client(ClientId::random(&mut os_rng()))?;
         let name = client.volume_by_id(kit.volume_id).await?.name.to_string();
         let volumes = client.status().await?.volumes;
         let status = volumes.into_iter().find(|volume| volume.name == name);

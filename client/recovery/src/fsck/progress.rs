@@ -4,6 +4,7 @@
 use qsfs_proto::clock::now_ms;
 use qsfs_shards::internal::ProgressFile;
 use qsfs_zstor::id::DatafileId;
+use qsfs_zstor::random::os_random;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -32,7 +33,7 @@ impl Default for FsckProgress {
     fn default() -> Self {
         Self {
             saved: None,
-            sample_seed: rand::random(),
+            sample_seed: os_random(),
             intact: BTreeSet::new(),
         }
     }

@@ -19,6 +19,7 @@ use qsfs_volume::push::saved_records::SavedRecords;
 use qsfs_volume::store::layout::StateDir;
 use qsfs_zstor::id::{ClientId, DatafileId, Epoch, VolumeId};
 use qsfs_zstor::key::VolumeKey;
+use qsfs_zstor::random::os_rng;
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -110,7 +111,7 @@ impl ExportConnection {
         };
         certificate::check(context.identity())?;
         let identity = LiveIdentity::from(context.identity());
-        let client = ClientId::random(&mut rand::rng());
+        let client = ClientId::random(&mut os_rng());
         let metad = MetadClient::new(context.endpoints().to_vec(), &identity, client)
             .map_err(MountError::metad("connect to metad"))?;
         let cluster: Arc<dyn Cluster> = Arc::new(metad);

@@ -6,6 +6,7 @@ use super::{KIT_BYTES_MAX, RecoveryKit};
 use blahaj::{Share, Sharks};
 use data_encoding::BASE32_NOPAD;
 use qsfs_proto::ErrorKind;
+use qsfs_zstor::random::os_random;
 use std::collections::BTreeMap;
 use std::io::Read as _;
 use std::path::Path;
@@ -168,7 +169,7 @@ impl KitPart {
 }
 
 fn deal(secret: &[u8], needed: u8) -> impl Iterator<Item = KitPart> {
-    let split = rand::random();
+    let split = os_random();
     let shares: Vec<Share> = Sharks(needed).dealer(secret).collect();
     shares.into_iter().map(move |share| KitPart {
         split,

@@ -7,13 +7,14 @@ use super::{KitError, RecoveryKit};
 use qsfs_proto::api::{Mutation, Volume};
 use qsfs_proto::key_proof;
 use qsfs_zstor::key::VolumeKey;
+use qsfs_zstor::random::os_rng;
 use std::path::Path;
 
 impl RecoveryKit {
     /// Returns the same kit with a new key. The former keys stay in it, because old data still needs them.
     #[must_use]
     pub fn rotated(&self) -> Self {
-        let key = self.key.rotated(&VolumeKey::generate(&mut rand::rng()));
+        let key = self.key.rotated(&VolumeKey::generate(&mut os_rng()));
         Self {
             key_id: key.id_after(self.key_id),
             key,

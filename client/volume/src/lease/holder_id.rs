@@ -15,6 +15,7 @@ use crate::store::layout::StateDir;
 use qsfs_proto::api::{MetadError, is_shared_holder};
 use qsfs_zstor::id::{ClientId, VolumeId};
 use qsfs_zstor::key::VolumeKey;
+use qsfs_zstor::random::os_random;
 use std::os::unix::fs::MetadataExt;
 use std::time::{Duration, Instant};
 
@@ -37,7 +38,7 @@ pub(crate) fn holder_id(client: ClientId, dir: &StateDir) -> ClientId {
             .update(&directory.dev().to_le_bytes())
             .update(&directory.ino().to_le_bytes()),
         // Without these facts the mount cannot prove that it is a restart, so a random id makes it wait for the lease.
-        _ => hasher.update(&rand::random::<[u8; 16]>()),
+        _ => hasher.update(&os_random::<[u8; 16]>()),
     };
     let mut id = *client.as_bytes();
     hasher.finalize_xof().fill(&mut id[SHARED_BYTES..]);

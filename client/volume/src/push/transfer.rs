@@ -21,6 +21,7 @@ use qsfs_zstor::id::{BackendId, Salt, VolumeId};
 use qsfs_zstor::key::VolumeKey;
 use qsfs_zstor::placement::narrowed_geometry;
 use qsfs_zstor::policy::{Geometry, Policy};
+use qsfs_zstor::random::os_rng;
 use qsfs_zstor::record::EncodingRecord;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -200,7 +201,7 @@ async fn begin(
         stream: file.name.stream,
         datafile: file.name.id,
         epoch: conditions.epoch,
-        salt: Salt::random(&mut rand::rng()),
+        salt: Salt::random(&mut os_rng()),
     };
     let (header, spool) = {
         let context = context.clone();

@@ -9,6 +9,8 @@ use qsfs_disk::atomic_file::replace_on;
 use qsfs_disk::media::{Media, OpenMode};
 use qsfs_proto::api::Volume;
 use qsfs_zstor::id::{DatafileId, Epoch};
+use qsfs_zstor::random::{os_random, os_rng};
+use rand::Rng;
 
 /// Limit on the ids that a writer skips. Ids stay below 2^53, which JSON holds exactly, for about 260,000 writers, and
 /// below 2^63, where the numbers of tail entries begin, for about 270 million.
@@ -18,7 +20,7 @@ const RANDOM_IDS_FROM: u64 = 1 << 24;
 
 /// Returns the first id of a writer that knows no higher id than `last`.
 pub(super) fn first_id_after(last: DatafileId) -> DatafileId {
-    DatafileId(last.next().0.max(RANDOM_IDS_FROM) + rand::random_range(0..SKIP_MAX))
+    DatafileId(last.next().0.max(RANDOM_IDS_FROM) + os_rng().random_range(0..SKIP_MAX))
 }
 
 /// The period within which the ids from older versions mean the same bytes. A writer of such a version may repeat ids
@@ -77,7 +79,7 @@ impl IdGeneration {
         let saved = Self::load(media, dir).filter(is_current);
         saved.unwrap_or_else(|| Self {
             began_anew: u64::MAX,
-            epoch: rand::random(),
+            epoch: os_random(),
         })
     }
 

@@ -24,6 +24,7 @@ use qsfs_proto::renewal::{ClusterFile, IdentityStore, Renewal};
 use qsfs_zstor::id::{ClientId, Epoch};
 use qsfs_zstor::key::VolumeKey;
 use qsfs_zstor::policy::Policy;
+use qsfs_zstor::random::os_rng;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -193,7 +194,7 @@ impl<'a> LocalSetup<'a> {
         let known = ClientFile::load(dir)?;
         let id = match &known {
             Some(file) => file.client(&dir.client_file())?,
-            None => ClientId::random(&mut rand::rng()),
+            None => ClientId::random(&mut os_rng()),
         };
         let metad = MetadClient::new(context.endpoints().to_vec(), &identity, id)
             .map_err(MountError::metad("connect to metad"))?;

@@ -20,6 +20,7 @@ use host::VolumeHost;
 use qsfs_fs::namespace::MountId;
 use qsfs_proto::api::MetadError;
 use qsfs_shared::{MountIdentity, SharedMount, SharedOptions};
+use qsfs_zstor::random::os_random;
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -80,7 +81,7 @@ impl SharedVolume {
         let (volume, services) = Volume::recover(&options).await?;
         let host = Arc::new(VolumeHost::new(&volume.session));
         let identity = MountIdentity {
-            mount: MountId(rand::random()),
+            mount: MountId(os_random()),
             holder: volume.session.holder_id(),
             host_name: lease::host_name(),
         };

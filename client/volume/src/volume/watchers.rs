@@ -9,6 +9,7 @@ use parking_lot::Mutex;
 use qsfs_fs::internal::{FeedPosition, KnownPaths, PathEvent};
 use qsfs_fs::namespace::Ino;
 use qsfs_proto::ErrorKind;
+use qsfs_zstor::random::os_random;
 use std::collections::HashMap;
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt;
@@ -48,7 +49,7 @@ fn position_of(session: &Session, path: &Path) -> Result<(Ino, FeedPosition), Re
     let position = block_in_place(|| {
         filesystem
             .namespace()
-            .feed_position(directory.ino, rand::random())
+            .feed_position(directory.ino, os_random())
     });
     Ok((directory.ino, position))
 }

@@ -3,6 +3,7 @@
 use super::api::KubernetesApi;
 use hyper::Method;
 use qsfs_proto::clock;
+use qsfs_zstor::random::os_random;
 use serde::de::IgnoredAny;
 use serde_json::json;
 use std::collections::HashMap;
@@ -71,7 +72,7 @@ impl KubernetesApi {
         let event = json!({
             "apiVersion": "v1",
             "kind": "Event",
-            "metadata": {"name": format!("qsfs.{:016x}", rand::random::<u64>())},
+            "metadata": {"name": format!("qsfs.{:016x}", os_random::<u64>())},
             "involvedObject": {"apiVersion": "v1", "kind": kind, "namespace": namespace, "name": name, "uid": uid},
             "type": "Warning",
             "reason": reason,

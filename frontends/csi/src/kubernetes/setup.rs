@@ -8,6 +8,7 @@ use qsfs_proto::api::Role;
 use qsfs_proto::clock::now_ms;
 use qsfs_proto::context::Context;
 use qsfs_proto::identity::provisioner;
+use qsfs_zstor::random::os_random;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -110,7 +111,7 @@ pub async fn join(api: &KubernetesApi, joining: &JoiningPod, admin: &Path) -> an
         command.arg("bootstrap");
     }
     // The name gets a random suffix, so that a pod that has lost its disk joins as a new node.
-    let name = format!("{pod}-{:04x}", rand::random::<u16>());
+    let name = format!("{pod}-{:04x}", os_random::<u16>());
     command
         .args([
             "--no-serve",

@@ -19,6 +19,7 @@ use qsfs_fs::internal::UMASK_XATTR;
 use qsfs_fs::namespace::{Attributes, Ino, NamespaceEntry, Time};
 use qsfs_shared::Change;
 use qsfs_shared::internal::{Subject, VolumeCalls};
+use qsfs_zstor::random::os_random;
 use s3s::{S3Error, S3Result, s3_error};
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
@@ -132,7 +133,7 @@ impl<V: VolumeCalls> ObjectStore<V> {
         let id = format!(
             "{:012x}{:032x}",
             qsfs_proto::clock::now_ms(),
-            rand::random::<u128>()
+            os_random::<u128>()
         );
         let put = PutPath {
             target: upload_target(bucket.ino, &id),

@@ -20,6 +20,7 @@ use qsfs_proto::identity::Identity;
 use qsfs_proto::join::Joiner;
 use qsfs_proto::token::JoinToken;
 use qsfs_zstor::id::{ClientId, MetadId};
+use qsfs_zstor::random::{os_random, os_rng};
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
@@ -100,7 +101,7 @@ async fn try_rejoin(
         mutation: REQUEST,
         ..Timing::default()
     };
-    let own = ClientId::from_bytes(rand::random());
+    let own = ClientId::from_bytes(os_random());
     let client = MetadClient::with_timing(peers.to_vec(), &admin, own, timing)?;
     // Remove the old id, and any id granted to an earlier attempt whose answer was lost. Names are unique, so every
     // member with this name is this node.
@@ -130,7 +131,7 @@ async fn try_rejoin(
 fn own_token(authority: &CertificateAuthority, peers: &[String]) -> Result<JoinToken, NodeError> {
     let cluster = authority.cluster();
     let fingerprint = authority.fingerprint();
-    let mut rng = rand::rng();
+    let mut rng = os_rng();
     Ok(JoinToken::new(
         Role::Metad,
         cluster,

@@ -21,6 +21,7 @@ use qsfs_proto::api::{AgentOrder, AgentReport, Backend, Volume};
 use qsfs_proto::ticks::next_tick;
 use qsfs_zstor::codec::Stripe;
 use qsfs_zstor::id::{AgentId, BackendId, DatafileId, Salt, ShardHash, VolumeId};
+use qsfs_zstor::random::os_rng;
 use qsfs_zstor::record::EncodingRecord;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -141,7 +142,7 @@ impl Reencoder {
 
     async fn reencode(&self, volume: &Volume, old: &EncodingRecord) -> Result<(), ReencodeFailure> {
         let stripe =
-            Stripe::of(old)?.reencoded(volume.policy.geometry, Salt::random(&mut rand::rng()))?;
+            Stripe::of(old)?.reencoded(volume.policy.geometry, Salt::random(&mut os_rng()))?;
         let placed = self.place(volume, stripe.layout().stored_shard_bytes())?;
         let mut backends = self.consensus.machine().read(|state| state.backends())?;
         let unknown = vec![ShardHash::from_bytes([0; 32]); placed.len()];

@@ -8,6 +8,7 @@ use qsfs_proto::ca::CertificateAuthority;
 use qsfs_proto::client::{MetadClient, Timing};
 use qsfs_proto::identity::Identity;
 use qsfs_zstor::id::ClientId;
+use qsfs_zstor::random::os_random;
 use std::time::Duration;
 
 /// Lifetime of the admin certificate used to query the cluster.
@@ -49,7 +50,7 @@ pub async fn configured_life(data: &std::path::Path) -> Result<Option<Duration>,
         read: ANSWER,
         ..Timing::default()
     };
-    let own = ClientId::from_bytes(rand::random());
+    let own = ClientId::from_bytes(os_random());
     let client = MetadClient::with_timing(endpoints, &admin, own, timing)?;
     let life_ms = client.certificate_life_ms().await;
     Ok(life_ms.ok().map(Duration::from_millis))
