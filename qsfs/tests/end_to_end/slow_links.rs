@@ -332,3 +332,30 @@ fn the_mount_with_the_better_link_leads() {
     assert_ratio("sent per byte", sent.sent_by(C1), 24 * MB, 1.0, 1.1);
     server.compare(&file);
 }
+
+/// `git clone` syncs its pack and then reads it. The directory was given up as idle during a long `fsync`.
+#[test]
+fn a_directory_stays_local_through_a_long_fsync() {
+    let test = "a_directory_stays_local_through_a_long_fsync";
+    let Some(cluster) = start(test, "home", AddressPlan::Ipv4) else {
+        return;
+    };
+    cluster.create_volume("v", "");
+    let _server = cluster.mount(Ams, "v", "--shared");
+    let laptop = cluster.mount(C1, "v", "--shared --write-behind --never-lead");
+    let (dir, source) = (laptop.path_of("new"), cluster.noise("pack", 48 * MB));
+    let pack = dir.join("pack");
+    fs::create_dir(&dir).unwrap();
+    fs::copy(&source, &pack).unwrap();
+    fs::File::open(&pack).unwrap().sync_all().unwrap();
+    // The mount looks for idle directories once a second.
+    std::thread::sleep(std::time::Duration::from_secs(3));
+    let read = || assert!(fs::read(&pack).unwrap() == fs::read(&source).unwrap());
+    let sent = cluster.network.count_bytes(|| {
+        read();
+        for name in 0..1000 {
+            fs::write(dir.join(name.to_string()), "").unwrap();
+        }
+    });
+    assert_ratio("received per byte", sent.sent_to(C1), 48 * MB, 0.0, 0.02);
+}

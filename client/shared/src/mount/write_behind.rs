@@ -85,6 +85,8 @@ struct Tree {
     /// The position of the last queued operation.
     last: u64,
     changed_at: Duration,
+    /// When the tree was last seen with operations in the queue. A program may be waiting for them in `fsync`.
+    queued_at: Duration,
     /// Until when the kernel may have names or attributes in its cache.
     cached_until: Duration,
 }
@@ -108,6 +110,7 @@ impl Tree {
             next_ino: 0,
             last,
             changed_at: Duration::ZERO,
+            queued_at: Duration::ZERO,
             cached_until: Duration::ZERO,
         }
     }

@@ -21,7 +21,7 @@ use tokio::time::{sleep, timeout};
 
 /// For how long the kernel may cache what is in a directory of this mount. A recall may have to wait that long.
 pub(super) const CACHE_TIME: Duration = Duration::from_millis(200);
-/// A directory is given up when nothing has changed in it for this long. `git clone` pauses while its server works.
+/// A directory is given up when it has had no queued change for this long. `git clone` pauses while its server works.
 const DIRECTORY_IDLE_TIME: Duration = Duration::from_secs(30);
 /// The same for a single file.
 const FILE_IDLE_TIME: Duration = Duration::from_secs(2);
@@ -289,9 +289,10 @@ impl SharedMount {
         let now = self.host.now();
         let mut state = self.write_behind.state.lock();
         let mut due = Vec::from_iter(std::mem::take(&mut state.recalled));
+        let done = state.done;
         let mut active: Vec<_> = state
             .trees
-            .iter()
+            .iter_mut()
             .filter(|(_, tree)| tree.stage == Stage::Active)
             .collect();
         // The newest come first, and directories before files.
@@ -302,9 +303,10 @@ impl SharedMount {
             } else {
                 FILE_IDLE_TIME
             };
-            if rank >= ACTIVE_TREES_MAX
-                || (tree.last <= state.done && now >= tree.changed_at + idle_time)
-            {
+            if tree.last > done {
+                tree.queued_at = now;
+            }
+            if rank >= ACTIVE_TREES_MAX || now >= tree.changed_at.max(tree.queued_at) + idle_time {
                 due.push(*root);
             }
         }

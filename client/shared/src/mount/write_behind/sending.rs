@@ -147,6 +147,8 @@ impl SharedMount {
             let state = &mut *self.write_behind.state.lock();
             state.done = state.done.max(progress);
             state.sent = state.done;
+            // A call that has failed here may have taken effect all the same.
+            state.blocked = state.blocked.filter(|_| state.pending().is_some());
         });
         self.write_behind.endable.notify_one();
         Ok(())
