@@ -191,7 +191,8 @@ impl FileSystem {
             Action::ContinueRestore
             | Action::RestartRestore
             | Action::Relocate { .. }
-            | Action::Released { .. } => {}
+            | Action::Released { .. }
+            | Action::ReleaseTree { .. } => {}
             _ if self.is_restoring() => return Err(FsError::ReadOnly(RESTORING)),
             Action::BeginRestore { .. } => {
                 self.snapshot_state.restoring.store(true, Ordering::Release)

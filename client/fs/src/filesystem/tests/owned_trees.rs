@@ -116,6 +116,8 @@ fn a_snapshot_in_the_middle_of_a_reservation_has_only_what_had_arrived() {
     fs.create_snapshot(b"end", false, at(4).now).unwrap();
     set_role(&fs, MemberRole::Expired);
     for (name, expected) in [(&b"middle"[..], before), (b"end", after)] {
+        fs.create_snapshot(&[b"before-", name].concat(), false, at(5).now)
+            .unwrap();
         fs.restore_snapshot(name, at(5).now).unwrap();
         assert_eq!(dump(&fs), expected);
         assert_eq!(fs.namespace().contradictions().unwrap(), [].into());
