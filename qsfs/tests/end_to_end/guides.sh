@@ -81,8 +81,10 @@ for name in cache offline failover; do
   qsfs umount m/photos
 done
 qsfs volume create team --survive location=1
-page shared-mounts
-qsfs umount m/team
+for name in shared-mounts write-behind; do
+  page "$name"
+  qsfs umount m/team
+done
 
 page s3 'qsfs s3 serve photos --kit photos.kit' \
   'qsfs s3 serve photos --kit photos.kit --listen '"$s3"' & gateway=$!; trap "kill $gateway; wait" EXIT
