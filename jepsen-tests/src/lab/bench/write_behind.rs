@@ -16,11 +16,15 @@ use std::thread::sleep;
 use std::time::Duration;
 
 /// The commands that fill the new directory `.` from the tree `$0`.
-const WORKS: [(&str, &str); 4] = [
+const WORKS: [(&str, &str); 5] = [
     ("`tar x`", "tar -xf $0.tar"),
     ("`cp -r`", "cp -r $0/. ."),
     ("`rsync`", "rsync -a $0/ ."),
     ("`git clone`", "git clone -q file://$0.git ."),
+    (
+        "`git clone` without `fsync`",
+        "git -c core.fsync=none clone -q file://$0.git .",
+    ),
 ];
 /// Size of the tree that is copied at local speed: about 1,000 files.
 const TREE_BYTES: u64 = 16_000_000;
