@@ -13,6 +13,7 @@ use qsfs_proto::api::{MetadError, Mutation, Role};
 use qsfs_proto::ca::{CertificateAuthority, LEAF_VALIDITY};
 use qsfs_proto::clock;
 use qsfs_proto::context::Context;
+use qsfs_proto::internal::Signatures;
 use qsfs_proto::join::Joiner;
 use qsfs_proto::token::JoinToken;
 use qsfs_zstor::id::{ClusterId, MetadId};
@@ -33,13 +34,21 @@ const FIRST_LEADER_DEADLINE: Duration = Duration::from_secs(30);
 /// Creates a cluster and its first metad: certificate authority, identity, and the first log entries. Run it with
 /// [`serve`].
 pub async fn bootstrap(options: BootstrapOptions) -> Result<Bootstrapped, NodeError> {
+    bootstrap_with(options, Signatures::default()).await
+}
+
+/// Works like [`bootstrap`], with these signatures.
+pub async fn bootstrap_with(
+    options: BootstrapOptions,
+    signatures: Signatures,
+) -> Result<Bootstrapped, NodeError> {
     settings::check(&options.settings)?;
     let life = options.certificate_life.unwrap_or(LEAF_VALIDITY);
     settings::check_certificate_life(life)?;
     let advertise = advertised_address(&options.listen, options.advertise.as_deref())?;
     let dir = DataDir::lock_new(&options.data)?;
     let cluster = ClusterId::random(&mut os_rng());
-    let authority = CertificateAuthority::create(cluster)?;
+    let authority = CertificateAuthority::create_with(cluster, signatures, None)?;
     let id = MetadId(1);
     let identity = authority.issue_for(Role::Metad, &id.to_string(), life)?;
     let admin = authority.issue_for(Role::Admin, ADMIN_NAME, life)?;

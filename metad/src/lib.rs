@@ -17,6 +17,8 @@
 
 pub mod backup;
 pub mod inspect;
+#[doc(hidden)]
+pub mod internal;
 pub mod label;
 pub mod node;
 pub mod options;

@@ -1,10 +1,7 @@
-//! The cluster's certificate authority: a self-signed ECDSA P-256 certificate, created at bootstrap. Every metad node
-//! has a copy of its key, so that the key is not lost with a single node.
+//! The cluster's certificate authority: a self-signed certificate with an ECDSA P-256 or ML-DSA-65 key. Every metad
+//! node has a copy of its key, so that the key is not lost with a single node.
 //!
-//! Signatures are classical, because TLS libraries do not support ML-DSA certificates yet. To forge one, an attacker
-//! needs a quantum computer *during* the handshake. Traffic recorded today stays secret, because the key exchange is
-//! hybrid post-quantum ([`crate::tls`]). The CA takes only the public key from a signing request. It sets names, key
-//! usage and validity itself.
+//! The CA takes only the public key from a signing request. It sets names, key usage and validity itself.
 
 use crate::api::{Role, Secret};
 use crate::clock;
@@ -12,11 +9,14 @@ use crate::identity::{
     Identity, IdentityError, KeyRequest, PEM_BYTES_MAX, PeerIdentity, Validity,
     certificate_from_pem,
 };
+use crate::internal::authority::REPLACEMENT_UNIT;
+use crate::internal::signatures::{AuthorityKey, SubjectKey};
+use crate::internal::{AuthorityFacts, Signatures};
 use crate::tls::{AGENT_SERVER_NAME, METAD_SERVER_NAME};
 use qsfs_zstor::id::ClusterId;
 use rcgen::{
-    BasicConstraints, CertificateParams, CertificateSigningRequestParams, DnType,
-    ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose, SanType,
+    BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
+    KeyUsagePurpose, SanType,
 };
 use rustls_pki_types::CertificateDer;
 use std::fmt;
@@ -48,7 +48,7 @@ pub struct CertificateAuthority {
     certificate: CertificateDer<'static>,
     expires_ms: u64,
     key_pem: Secret,
-    issuer: Issuer<'static, KeyPair>,
+    facts: AuthorityFacts,
 }
 
 impl fmt::Debug for CertificateAuthority {
@@ -60,8 +60,26 @@ impl fmt::Debug for CertificateAuthority {
 impl CertificateAuthority {
     /// Creates the CA of a new cluster.
     pub fn create(cluster: ClusterId) -> Result<Self, CaError> {
-        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
+        Self::create_with(cluster, Signatures::default(), None)
+    }
+
+    /// Creates a CA with these signatures, which may replace a former CA of the cluster.
+    #[doc(hidden)]
+    pub fn create_with(
+        cluster: ClusterId,
+        signatures: Signatures,
+        former: Option<&AuthorityFacts>,
+    ) -> Result<Self, CaError> {
+        let key = KeyPair::generate_for(signatures.algorithm())?;
         let mut params = CertificateParams::default();
+        let mut created_ms = clock::now_ms();
+        if let Some(former) = former {
+            // Certificates count whole seconds.
+            created_ms = created_ms.max(former.created_ms + 1_000);
+            params
+                .distinguished_name
+                .push(DnType::OrganizationalUnitName, REPLACEMENT_UNIT);
+        }
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         params
@@ -70,7 +88,7 @@ impl CertificateAuthority {
         params.subject_alt_names = vec![SanType::URI(format!("qsfs://{cluster}").try_into()?)];
         set_validity(
             &mut params,
-            Validity::for_life(clock::now_ms(), clock::millis(CA_VALIDITY)),
+            Validity::for_life(created_ms, clock::millis(CA_VALIDITY)),
         );
         let certificate = params.self_signed(&key)?;
         Self::from_pem(&certificate.pem(), &Secret(key.serialize_pem()))
@@ -80,15 +98,12 @@ impl CertificateAuthority {
     pub fn from_pem(ca_pem: &str, key_pem: &Secret) -> Result<Self, CaError> {
         let certificate = certificate_from_pem("CA certificate", ca_pem)?;
         let cluster = cluster_of(&certificate)?;
-        let key = KeyPair::from_pem(&key_pem.0)?;
-        if !crate::tls::is_key_of(&certificate, key.public_key_raw())? {
-            return Err(CaError::KeyMismatch);
-        }
+        AuthorityKey::load(&certificate, &key_pem.0)?.ok_or(CaError::KeyMismatch)?;
         Ok(Self {
             cluster,
             certificate_pem: ca_pem.to_owned(),
             expires_ms: Validity::of(&certificate)?.ends_ms,
-            issuer: Issuer::from_ca_cert_der(&certificate, key)?,
+            facts: AuthorityFacts::of(&certificate)?,
             certificate,
             key_pem: key_pem.clone(),
         })
@@ -117,7 +132,13 @@ impl CertificateAuthority {
 
     /// BLAKE3 hash of the CA certificate. Join tokens contain it, so that a joining process can verify the server.
     pub fn fingerprint(&self) -> [u8; 32] {
-        *blake3::hash(&self.certificate).as_bytes()
+        self.facts.fingerprint
+    }
+
+    /// What the certificate says about this CA.
+    #[doc(hidden)]
+    pub const fn facts(&self) -> AuthorityFacts {
+        self.facts
     }
 
     /// Checks the signature of a signing request and certifies its public key for the given identity. The certificate
@@ -144,8 +165,7 @@ impl CertificateAuthority {
             return Err(IdentityError::malformed("signing request", "it is too long").into());
         }
         let peer = PeerIdentity::new(self.cluster, role, subject)?;
-        let request = CertificateSigningRequestParams::from_pem(csr_pem)
-            .map_err(|error| IdentityError::malformed("signing request", error))?;
+        let subject_key = SubjectKey::of_request(csr_pem, self.facts.signatures)?;
         let mut params = CertificateParams::default();
         params
             .distinguished_name
@@ -168,7 +188,10 @@ impl CertificateAuthority {
         let now_ms = crate::internal::cluster_clock::now_ms();
         let life_ms = clock::millis(life).min(self.expires_ms.saturating_sub(now_ms));
         set_validity(&mut params, Validity::for_life(now_ms, life_ms));
-        Ok(params.signed_by(&request.public_key, &self.issuer)?.pem())
+        let key =
+            AuthorityKey::load(&self.certificate, &self.key_pem.0)?.ok_or(CaError::KeyMismatch)?;
+        let issuer = Issuer::from_ca_cert_der(&self.certificate, key)?;
+        Ok(params.signed_by(&subject_key, &issuer)?.pem())
     }
 
     /// Creates a key and its certificate, where the CA is at hand (bootstrap, tests).
@@ -193,7 +216,7 @@ impl CertificateAuthority {
         subject: &str,
         life: Duration,
     ) -> Result<Identity, CaError> {
-        let request = KeyRequest::new()?;
+        let request = KeyRequest::with(self.facts.signatures)?;
         let certificate = self.sign(request.csr_pem(), role, subject, life)?;
         Ok(request.finish(certificate, self.certificate_pem.clone())?)
     }
@@ -215,7 +238,7 @@ fn set_validity(params: &mut CertificateParams, validity: Validity) {
     params.not_after = epoch + Duration::from_millis(validity.ends_ms);
 }
 
-fn cluster_of(certificate: &CertificateDer<'_>) -> Result<ClusterId, CaError> {
+pub(crate) fn cluster_of(certificate: &CertificateDer<'_>) -> Result<ClusterId, CaError> {
     use x509_parser::prelude::{FromDer, GeneralName, X509Certificate};
     let (_, parsed) = X509Certificate::from_der(certificate)
         .map_err(|error| CaError::NoCluster(error.to_string()))?;

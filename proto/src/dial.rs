@@ -222,7 +222,10 @@ fn explain_certificate(error: io::Error) -> io::Error {
     let cause = error.get_ref().and_then(|cause| cause.downcast_ref());
     match cause {
         Some(rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer)) => {
-            io::Error::other("the node there belongs to another cluster, or the cluster file does")
+            io::Error::other(
+                "the node there belongs to another cluster, or the cluster file does; if the certificate authority was \
+             replaced, run `qsfs certificate follow` or use a new kit",
+            )
         }
         Some(rustls::Error::InvalidCertificate(CertificateError::NotValidYetContext {
             time,

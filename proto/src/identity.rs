@@ -33,6 +33,7 @@ pub use live::LiveIdentity;
 pub(crate) use files::DirectoryLock;
 
 use crate::api::{Role, Secret, UnknownRole};
+use crate::internal::{AuthorityFacts, Signatures};
 use crate::text;
 use qsfs_zstor::id::{ClusterId, LocationName, MetadId, NodeName, VolumeId};
 use rustls_pki_types::pem::PemObject;
@@ -346,6 +347,7 @@ pub struct IdentityPem {
 pub struct Identity {
     pem: IdentityPem,
     peer: PeerIdentity,
+    authority: AuthorityFacts,
 }
 
 impl fmt::Debug for Identity {
@@ -365,7 +367,11 @@ impl Identity {
         let leaf = certificate_from_pem("certificate", &pem.certificate)?;
         let ca = certificate_from_pem("CA certificate", &pem.ca)?;
         let peer = PeerIdentity::from_certificate(&leaf)?;
-        let identity = Self { pem, peer };
+        let identity = Self {
+            pem,
+            peer,
+            authority: AuthorityFacts::of(&ca)?,
+        };
         let key = identity.key_der()?;
         crate::tls::check_parts(leaf, key, &ca)?;
         Ok(identity)
@@ -396,6 +402,18 @@ impl Identity {
         &self.peer.subject
     }
 
+    /// The authority that has signed the certificate.
+    #[doc(hidden)]
+    pub const fn authority(&self) -> AuthorityFacts {
+        self.authority
+    }
+
+    /// Whether the authority of this certificate has replaced that of `other`.
+    #[doc(hidden)]
+    pub fn has_newer_authority_than(&self, other: &Self) -> bool {
+        self.cluster() == other.cluster() && self.authority.is_newer_than(&other.authority)
+    }
+
     /// Whether this is a newer certificate of the same identity.
     pub fn supersedes(&self, other: &Self) -> bool {
         let rank = |identity: &Self| {
@@ -404,7 +422,8 @@ impl Identity {
                 identity.expires_ms().unwrap_or(0),
             )
         };
-        self.peer == other.peer && self.pem.ca == other.pem.ca && rank(self) > rank(other)
+        let is_renewal = self.authority == other.authority && rank(self) > rank(other);
+        self.peer == other.peer && (is_renewal || self.has_newer_authority_than(other))
     }
 
     /// Whether a metadata node has signed this certificate for itself while its clock was ahead. The others refuse it.
@@ -444,8 +463,7 @@ impl Identity {
 
     /// BLAKE3 hash of the CA certificate, which join tokens contain.
     pub fn ca_fingerprint(&self) -> Result<[u8; 32], IdentityError> {
-        let ca = certificate_from_pem("CA certificate", &self.pem.ca)?;
-        Ok(*blake3::hash(&ca).as_bytes())
+        Ok(self.authority.fingerprint)
     }
 
     /// The certificate and the CA certificate. Servers send both, because a joining process knows only the hash of the
@@ -473,6 +491,7 @@ fn tidy_pem(text: &str) -> String {
 }
 
 /// A new key and its certificate signing request. The key never leaves the process.
+#[derive(Clone)]
 pub struct KeyRequest {
     key_pem: Secret,
     csr_pem: String,
@@ -487,8 +506,14 @@ impl fmt::Debug for KeyRequest {
 impl KeyRequest {
     /// Creates an ECDSA P-256 key.
     pub fn new() -> Result<Self, IdentityError> {
+        Self::with(Signatures::Ecdsa)
+    }
+
+    /// Creates a key for a cluster with these signatures.
+    #[doc(hidden)]
+    pub fn with(signatures: Signatures) -> Result<Self, IdentityError> {
         let failed = |error: rcgen::Error| IdentityError::KeyGeneration(error.to_string());
-        let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).map_err(failed)?;
+        let key = rcgen::KeyPair::generate_for(signatures.algorithm()).map_err(failed)?;
         let params = rcgen::CertificateParams::default();
         let request = params.serialize_request(&key).map_err(failed)?;
         Ok(Self {

@@ -1,3 +1,8 @@
 //! What the other crates of QSFS need from this one. It is not offered to other programs, and may change at any time.
 
+pub(crate) mod authority;
 pub mod cluster_clock;
+pub(crate) mod signatures;
+
+pub use authority::AuthorityFacts;
+pub use signatures::{Signatures, UnknownSignatures};

@@ -8,9 +8,10 @@ use crate::api::{JoinGrant, JoinRequest, MetadError, Role};
 use crate::channel::{connect_over, error_chain, versioned};
 use crate::dial::TlsDial;
 use crate::identity::{Identity, KeyRequest};
+use crate::internal::Signatures;
 use crate::round_trip::{RoundTrip, until};
 use crate::server::CallError;
-use crate::tls::grpc_join_config;
+use crate::tls::{ShownAuthorities, grpc_join_config};
 use crate::token::JoinToken;
 use crate::wire::pb::join_client::JoinClient;
 use crate::wire::{Wire, error_of, pb};
@@ -69,27 +70,33 @@ pub(crate) async fn join_within(
             joiner.role
         )));
     }
-    let config = grpc_join_config(token.ca_hash())
+    let (config, shown) = grpc_join_config(token.ca_hash())
         .map_err(|error| MetadError::Unreachable(error.to_string()))?;
-    let key = KeyRequest::new().map_err(|error| MetadError::Invalid(error.to_string()))?;
-    let request = JoinRequest {
+    let key = |signatures| {
+        KeyRequest::with(signatures).map_err(|error| MetadError::Invalid(error.to_string()))
+    };
+    let keys = JoinKeys {
+        shown,
+        ecdsa: key(Signatures::Ecdsa)?,
+        ml_dsa: key(Signatures::MlDsa)?,
+    };
+    let request = || JoinRequest {
         secret: token.secret(),
         role: joiner.role,
-        csr_pem: key.csr_pem().to_owned(),
-        name: joiner.name,
-        location: joiner.location,
-        address: joiner.address,
+        csr_pem: keys.chosen().csr_pem().to_owned(),
+        name: joiner.name.clone(),
+        location: joiner.location.clone(),
+        address: joiner.address.clone(),
     };
     let grant = join_any_endpoint(token, config, &request, deadlines).await?;
-    let identity = key
+    let identity = keys
+        .chosen()
+        .clone()
         .finish(grant.cert_pem.clone(), grant.ca_pem.clone())
         .map_err(|error| {
             MetadError::Token(format!("the received certificate cannot be used: {error}"))
         })?;
-    let pinned = identity
-        .ca_der()
-        .is_ok_and(|ca| *blake3::hash(&ca).as_bytes() == token.ca_hash());
-    if !pinned
+    if identity.authority().fingerprint != token.ca_hash()
         || grant.cluster != token.cluster()
         || identity.cluster() != token.cluster()
         || identity.role() != token.role()
@@ -99,6 +106,22 @@ pub(crate) async fn join_within(
         ));
     }
     Ok((identity, grant))
+}
+
+/// A key of each kind, because only the first handshake shows which signatures the cluster has.
+struct JoinKeys {
+    shown: Arc<ShownAuthorities>,
+    ecdsa: KeyRequest,
+    ml_dsa: KeyRequest,
+}
+
+impl JoinKeys {
+    fn chosen(&self) -> &KeyRequest {
+        match self.shown.signatures().unwrap_or_default() {
+            Signatures::Ecdsa => &self.ecdsa,
+            Signatures::MlDsa => &self.ml_dsa,
+        }
+    }
 }
 
 /// Why an attempt failed.
@@ -112,7 +135,7 @@ enum JoinAttemptError {
 async fn join_any_endpoint(
     token: &JoinToken,
     config: Arc<ClientConfig>,
-    request: &JoinRequest,
+    request: &(impl Fn() -> JoinRequest + Sync),
     deadlines: JoinDeadlines,
 ) -> Result<JoinGrant, MetadError> {
     let deadline = Instant::now() + deadlines.whole;
@@ -175,7 +198,7 @@ async fn join_any_endpoint(
 async fn join_at(
     address: &str,
     config: Arc<ClientConfig>,
-    request: &JoinRequest,
+    request: &(impl Fn() -> JoinRequest + Sync),
     limit: Duration,
     round_trip: &RoundTrip,
 ) -> Result<JoinGrant, JoinAttemptError> {
@@ -190,7 +213,7 @@ async fn join_at(
         .ok_or_else(|| lost(format!("no connection within {limit:?}"), false))?
         .map_err(|error| lost(error.to_string(), false))?;
     let mut stub = JoinClient::new(versioned(channel));
-    let message: pb::JoinRequest = request.to_wire();
+    let message: pb::JoinRequest = request().to_wire();
     match until(deadline, stub.join(message)).await {
         None => Err(lost(format!("no answer within {limit:?}"), true)),
         Some(Ok(grant)) => JoinGrant::from_wire(grant.into_inner())

@@ -110,7 +110,8 @@ impl IdentityStore for ClusterFile {
 
     fn keep(&self, identity: &Identity) -> Result<Identity, RenewalError> {
         let kept = Context::update(&self.0, |context| {
-            if context.identity().supersedes(identity) {
+            let saved = context.identity();
+            if saved.supersedes(identity) || saved.has_newer_authority_than(identity) {
                 context
             } else {
                 context.with_identity(identity.clone())
@@ -176,7 +177,7 @@ pub fn plan(of: RenewalState, now_ms: u64) -> RenewalStep {
 
 /// Gets a certificate with a new key for the identity of `current`.
 pub async fn request(signer: &dyn Signer, current: &Identity) -> Result<Identity, RenewalError> {
-    let key = KeyRequest::new()?;
+    let key = KeyRequest::with(current.authority().signatures)?;
     let signed = tokio::time::timeout(SIGN_DEADLINE, signer.sign(key.csr_pem())).await;
     let certificate = signed
         .map_err(|_| MetadError::Unreachable(format!("no signature within {SIGN_DEADLINE:?}")))??;
@@ -329,6 +330,7 @@ impl Renewal {
 fn may_change_to(current: &Identity, kept: &Identity, now_ms: u64) -> bool {
     !matches!(current.role(), Role::Client | Role::Admin)
         || kept.client_name() == current.client_name()
+        || kept.peer() == current.peer() && kept.has_newer_authority_than(current)
         || current.expires_ms().is_ok_and(|ends_ms| ends_ms <= now_ms)
 }
 

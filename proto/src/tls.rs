@@ -10,9 +10,11 @@
 
 use crate::api::Role;
 use crate::identity::{Identity, IdentityError, LiveIdentity, PeerIdentity, Validity};
+use crate::internal::signatures::is_signed_by;
+use crate::internal::{AuthorityFacts, Signatures};
 use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::crypto::{CryptoProvider, aws_lc_rs, verify_tls13_signature};
+use rustls::crypto::{CryptoProvider, aws_lc_rs};
 use rustls::server::WebPkiClientVerifier;
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::sign::CertifiedKey;
@@ -21,7 +23,7 @@ use rustls::{
     DistinguishedName, NamedGroup, RootCertStore, ServerConfig, SignatureScheme,
 };
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use x509_parser::prelude::{FromDer, X509Certificate};
 
 /// DNS name in the certificates of metad nodes.
@@ -178,14 +180,20 @@ pub(crate) fn grpc_client_config(
 
 /// Configuration for joining: without a client certificate. It trusts servers whose CA certificate has this BLAKE3
 /// hash.
-pub(crate) fn grpc_join_config(ca_hash: [u8; 32]) -> Result<Arc<ClientConfig>, TlsError> {
+pub(crate) fn grpc_join_config(
+    ca_hash: [u8; 32],
+) -> Result<(Arc<ClientConfig>, Arc<ShownAuthorities>), TlsError> {
+    let shown = Arc::<ShownAuthorities>::default();
     let mut config = ClientConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&rustls::version::TLS13])?
         .dangerous()
-        .with_custom_certificate_verifier(Arc::new(PinnedCa { ca_hash }))
+        .with_custom_certificate_verifier(Arc::new(TrustedAuthority::Pinned(
+            ca_hash,
+            Arc::clone(&shown),
+        )))
         .with_no_client_auth();
     config.alpn_protocols = vec![ALPN_H2.to_vec()];
-    Ok(Arc::new(config))
+    Ok((Arc::new(config), shown))
 }
 
 fn plain_server_config(
@@ -194,7 +202,7 @@ fn plain_server_config(
 ) -> Result<ServerConfig, TlsError> {
     let builder = WebPkiClientVerifier::builder_with_provider(
         Arc::new(roots(identity.current().ca_der()?)?),
-        provider(),
+        identity.current().authority().signatures.provider(),
     );
     let (builder, roles) = match auth {
         ClientAuth::Required => (builder, None),
@@ -218,10 +226,14 @@ fn plain_server_config(
 }
 
 fn plain_client_config(identity: &LiveIdentity) -> Result<ClientConfig, TlsError> {
-    Ok(ClientConfig::builder_with_provider(provider())
+    let mut config = ClientConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&rustls::version::TLS13])?
-        .with_root_certificates(roots(identity.current().ca_der()?)?)
-        .with_client_cert_resolver(Arc::new(identity.clone())))
+        .dangerous()
+        .with_custom_certificate_verifier(Arc::new(TrustedAuthority::Own(identity.clone())))
+        .with_client_cert_resolver(Arc::new(identity.clone()));
+    // With a ticket, a server of a former authority could resume without showing its certificate.
+    config.resumption = rustls::client::Resumption::disabled();
+    Ok(config)
 }
 
 /// The certificate chain and key of an identity, for handshakes.
@@ -247,9 +259,9 @@ pub(crate) fn check_parts(
 ) -> Result<(), IdentityError> {
     let leaf_parsed = parse("certificate", &leaf)?;
     let ca_parsed = parse("CA certificate", ca)?;
-    leaf_parsed
-        .verify_signature(Some(ca_parsed.public_key()))
-        .map_err(|_| IdentityError::OtherCa)?;
+    if !is_signed_by(&leaf_parsed, &ca_parsed) {
+        return Err(IdentityError::OtherCa);
+    }
     let key = provider()
         .key_provider
         .load_private_key(key)
@@ -259,16 +271,7 @@ pub(crate) fn check_parts(
         .map_err(|_| IdentityError::KeyMismatch)
 }
 
-/// Whether the certificate contains this public key.
-pub(crate) fn is_key_of(
-    certificate: &CertificateDer<'_>,
-    public_key: &[u8],
-) -> Result<bool, IdentityError> {
-    let certificate = parse("CA certificate", certificate)?;
-    Ok(*certificate.public_key().subject_public_key.data == *public_key)
-}
-
-fn parse<'a>(
+pub(crate) fn parse<'a>(
     what: &'static str,
     der: &'a CertificateDer<'_>,
 ) -> Result<X509Certificate<'a>, IdentityError> {
@@ -343,14 +346,48 @@ impl ClientCertVerifier for NamedClient {
     }
 }
 
-/// Trusts a metad node whose certificate was signed by the CA with this BLAKE3 hash. The server sends the CA
-/// certificate too.
-#[derive(Debug)]
-struct PinnedCa {
-    ca_hash: [u8; 32],
+/// The CA certificates that servers have sent to a process which knows only a fingerprint.
+#[derive(Debug, Default)]
+pub(crate) struct ShownAuthorities {
+    /// The certificate with that fingerprint.
+    pinned: OnceLock<CertificateDer<'static>>,
+    /// The first certificate with another fingerprint.
+    pub(crate) refused: OnceLock<CertificateDer<'static>>,
 }
 
-impl ServerCertVerifier for PinnedCa {
+impl ShownAuthorities {
+    /// The signatures of the cluster, once a handshake has succeeded.
+    pub(crate) fn signatures(&self) -> Option<Signatures> {
+        Some(AuthorityFacts::of(self.pinned.get()?).ok()?.signatures)
+    }
+}
+
+/// Verifies servers like webpki, with one authority as the only root.
+#[derive(Debug)]
+enum TrustedAuthority {
+    /// The authority that this identity has at the time of the handshake.
+    Own(LiveIdentity),
+    /// The authority whose certificate has this BLAKE3 hash. Servers send that certificate with their own.
+    Pinned([u8; 32], Arc<ShownAuthorities>),
+}
+
+impl TrustedAuthority {
+    fn verifier(&self) -> Result<Arc<WebPkiServerVerifier>, rustls::Error> {
+        let failed = |error: &dyn std::error::Error| rustls::Error::General(error.to_string());
+        let ca = match self {
+            Self::Own(identity) => identity.current().ca_der().ok(),
+            Self::Pinned(_, shown) => shown.pinned.get().cloned(),
+        };
+        let ca = ca.ok_or(CertificateError::UnknownIssuer)?;
+        let facts = AuthorityFacts::of(&ca).map_err(|error| failed(&error))?;
+        let roots = roots(ca).map_err(|error| failed(&error))?;
+        WebPkiServerVerifier::builder_with_provider(Arc::new(roots), facts.signatures.provider())
+            .build()
+            .map_err(|error| failed(&error))
+    }
+}
+
+impl ServerCertVerifier for TrustedAuthority {
     fn verify_server_cert(
         &self,
         end_entity: &CertificateDer<'_>,
@@ -359,15 +396,26 @@ impl ServerCertVerifier for PinnedCa {
         ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
-        let pinned = intermediates
-            .iter()
-            .find(|der| *blake3::hash(der).as_bytes() == self.ca_hash)
-            .ok_or(CertificateError::UnknownIssuer)?;
-        let mut roots = RootCertStore::empty();
-        roots.add(pinned.clone().into_owned())?;
-        WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider())
-            .build()
-            .map_err(|error| rustls::Error::General(error.to_string()))?
+        let trusted = match self {
+            Self::Own(identity) => identity.current().authority().fingerprint,
+            Self::Pinned(fingerprint, _) => *fingerprint,
+        };
+        if let Some(ca) = intermediates.last() {
+            let is_trusted = blake3::hash(ca) == trusted;
+            if let Self::Pinned(_, shown) = self {
+                let slot = if is_trusted {
+                    &shown.pinned
+                } else {
+                    &shown.refused
+                };
+                slot.get_or_init(|| ca.clone().into_owned());
+            }
+            // Two authorities of a cluster can have the same name, for which webpki would report a bad signature.
+            if !is_trusted {
+                return Err(CertificateError::UnknownIssuer.into());
+            }
+        }
+        self.verifier()?
             .verify_server_cert(end_entity, &[], server_name, ocsp_response, now)
     }
 
@@ -387,8 +435,7 @@ impl ServerCertVerifier for PinnedCa {
         cert: &CertificateDer<'_>,
         dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        let algorithms = aws_lc_rs::default_provider().signature_verification_algorithms;
-        verify_tls13_signature(message, cert, dss, &algorithms)
+        self.verifier()?.verify_tls13_signature(message, cert, dss)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {

@@ -91,20 +91,31 @@ fn until(identity: &Identity) -> anyhow::Result<String> {
 
 fn show(identity: &Identity, as_json: bool) -> anyhow::Result<()> {
     let validity = identity.validity()?;
+    let authority = identity.authority();
     if as_json {
         let value = json!({
             "cluster": identity.cluster(), "role": identity.role(), "subject": identity.subject(),
             "expires_ms": validity.ends_ms, "life_ms": validity.life_ms(),
             "ended": validity.ends_ms <= units::now_ms(),
+            "authority": authority.short_name(), "signatures": authority.signatures.to_string(),
         });
         return print_json("certificate", &value);
     }
-    let mut table = TextTable::new(&["ROLE", "SUBJECT", "EXPIRES", "MADE FOR"]);
+    let mut table = TextTable::new(&[
+        "ROLE",
+        "SUBJECT",
+        "EXPIRES",
+        "MADE FOR",
+        "AUTHORITY",
+        "SIGNATURES",
+    ]);
     table.row(vec![
         identity.role().to_string(),
         identity.subject().to_owned(),
         until(identity)?,
         units::seconds(validity.life_ms() / 1_000),
+        authority.short_name(),
+        authority.signatures.to_string(),
     ]);
     table.print()
 }

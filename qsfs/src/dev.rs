@@ -27,6 +27,7 @@ use clap::{Args, Subcommand};
 use layout::{DevLayout, DevMember, MemberKind};
 use process::DevProcess;
 use qsfs_metad_notify::internal::NotifyArguments;
+use qsfs_proto::internal::Signatures;
 use qsfs_zstor::policy::Geometry;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -165,6 +166,10 @@ pub(crate) struct DevClusterOptions {
     /// Time after which the writer's lease expires if it is not renewed
     #[arg(long, default_value = "10s", value_parser = parse_duration)]
     lease_ttl: Duration,
+    /// Signatures of all certificates; ml-dsa is quantum-safe
+    #[arg(long, value_name = "ecdsa|ml-dsa", default_value_t)]
+    #[serde(default)]
+    signatures: Signatures,
     /// Put each location behind a slow link: metro, continental, home or far. Parameters may follow, in Mbit/s, ms and
     /// percent: home,up=2,down=16,rtt=600,buffer=2000,loss=2
     #[arg(long, value_name = "PROFILE", value_parser = links::parse_profile)]

@@ -19,6 +19,7 @@ use qsfs_metad::{BootstrapOptions, Bootstrapped, JoinOptions, NodeError, ServeOp
 use qsfs_metad_notify::internal::{self as notify, NotifyArguments};
 use qsfs_proto::api::{ClusterSettings, MetadError, Mutation};
 use qsfs_proto::context::{CONTEXT_VARIABLE, Context};
+use qsfs_proto::internal::Signatures;
 use qsfs_web::HttpAddress;
 use qsfs_zstor::id::{LocationName, NodeName};
 use std::net::SocketAddr;
@@ -48,6 +49,9 @@ pub(crate) enum MetadCommand {
     Bootstrap {
         #[command(flatten)]
         node: NodeArguments,
+        /// Signatures of all certificates; ml-dsa is quantum-safe, and needs version 0.8.0 or later on all machines
+        #[arg(long, value_name = "ecdsa|ml-dsa", default_value_t)]
+        signatures: Signatures,
         #[command(flatten)]
         settings: ClusterSettingArguments,
         #[command(flatten)]
@@ -244,11 +248,12 @@ pub(crate) async fn run(command: MetadCommand, cluster: Option<&Path>) -> anyhow
     match command {
         MetadCommand::Bootstrap {
             node,
+            signatures,
             settings,
             then,
         } => {
             let notify = then.notify.check()?;
-            let listener = bootstrap(&node, &settings, cluster).await?;
+            let listener = bootstrap(&node, signatures, &settings, cluster).await?;
             notify.save(&node.data())?;
             then.run(&node, listener).await
         }
@@ -400,6 +405,7 @@ fn check_writable(file: &Path, data: &Path) -> anyhow::Result<()> {
 /// Creates the cluster, and returns the listener on which its node can serve.
 async fn bootstrap(
     node: &NodeArguments,
+    signatures: Signatures,
     settings: &ClusterSettingArguments,
     cluster: Option<&Path>,
 ) -> anyhow::Result<TcpListener> {
@@ -415,7 +421,7 @@ async fn bootstrap(
     let addresses = node.addresses(None);
     let listener = listen(addresses.listen).await?;
     check_writable(&file, &data)?;
-    let done = qsfs_metad::bootstrap(BootstrapOptions {
+    let options = BootstrapOptions {
         name: node.name.clone(),
         location: node.location.clone(),
         listen: addresses.listen.to_string(),
@@ -425,8 +431,8 @@ async fn bootstrap(
         certificate_life: settings.certificate_life,
         volume_grace: settings.volume_grace,
         agent_tokens: AGENT_TOKENS,
-    })
-    .await?;
+    };
+    let done = qsfs_metad::internal::bootstrap_with(options, signatures).await?;
     for warning in &done.warnings {
         tracing::warn!("{warning}");
     }

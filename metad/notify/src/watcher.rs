@@ -138,7 +138,7 @@ impl Watcher {
 
     /// Connects like the web page, because only the leader knows the whole status.
     fn connect(&self) -> anyhow::Result<ClusterConnection> {
-        let request = KeyRequest::new()?;
+        let request = KeyRequest::with(self.authority.facts().signatures)?;
         let who = (Role::Admin, "notify");
         let certificate = self.authority.sign_named(
             request.csr_pem(),

@@ -1,12 +1,11 @@
 //! Saves an identity in a directory, as the files `cert.pem`, `key.pem` and `ca.pem`, readable by their owner only.
 //!
 //! ```text
-//! save:  ca.pem (if it differs) -> key.pem.next -> cert.pem (now the new identity is valid)
-//!        -> rename key.pem.next to key.pem
+//! save:  ca.pem.next (if it differs) -> key.pem.next -> cert.pem (now the new identity is valid) -> rename both
 //! ```
 //! The key and the certificate cannot be replaced in one step. After a crash in between, the key of the certificate is
 //! in `key.pem.next`; [`Identity::load`] uses it when `key.pem` does not belong to the certificate, and ignores it
-//! otherwise. A directory that has a certificate is complete.
+//! otherwise. The same holds for the CA certificate. A directory that has a certificate is complete.
 
 use super::{Identity, IdentityError, IdentityPem, PEM_BYTES_MAX};
 use crate::api::Secret;
@@ -25,6 +24,7 @@ pub const KEY_FILE: &str = "key.pem";
 pub const NEXT_KEY_FILE: &str = "key.pem.next";
 /// File name of the CA certificate.
 pub const CA_FILE: &str = "ca.pem";
+const NEXT_CA_FILE: &str = "ca.pem.next";
 
 fn io_error(step: &'static str, path: &Path) -> impl FnOnce(io::Error) -> IdentityError {
     let path = path.to_owned();
@@ -34,24 +34,18 @@ fn io_error(step: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Identi
 impl Identity {
     /// Loads an identity from a directory.
     pub fn load(dir: &Path) -> Result<Self, IdentityError> {
-        let with_key = |name: &str| {
+        let with = |key: &str, ca: &str| {
             Self::from_pem(IdentityPem {
                 certificate: read_pem(&dir.join(CERT_FILE))?,
-                key: Secret(read_pem(&dir.join(name))?),
-                ca: read_pem(&dir.join(CA_FILE))?,
+                key: Secret(read_pem(&dir.join(key))?),
+                ca: read_pem(&dir.join(ca))?,
             })
         };
-        let refused = match with_key(KEY_FILE) {
-            Ok(identity) => return Ok(identity),
-            Err(refused) => refused,
-        };
-        // `key.pem` may be missing if the first save was interrupted.
-        if dir.join(NEXT_KEY_FILE).exists()
-            && let Ok(identity) = with_key(NEXT_KEY_FILE)
-        {
-            return Ok(identity);
-        }
-        Err(refused)
+        with(KEY_FILE, CA_FILE).or_else(|refused| {
+            with(NEXT_KEY_FILE, CA_FILE)
+                .or_else(|_| with(NEXT_KEY_FILE, NEXT_CA_FILE))
+                .map_err(|_| refused)
+        })
     }
 
     /// Saves the identity durably and replaces an old one. After a crash, the directory has the old identity or the new
@@ -76,22 +70,36 @@ impl Identity {
     }
 
     fn save_locked(&self, dir: &Path) -> Result<(), IdentityError> {
-        let key = dir.join(KEY_FILE);
         let next = dir.join(NEXT_KEY_FILE);
         // Completes an interrupted save first. Otherwise the key that the present certificate needs would be
         // overwritten.
-        if next.exists() && Self::load(dir).is_ok_and(|kept| is_key_in(&next, &kept)) {
-            rename_durably(&next, &key)?;
+        if next.exists()
+            && let Ok(kept) = Self::load(dir)
+        {
+            kept.finish_save(dir)?;
         }
-        let ca = dir.join(CA_FILE);
-        if read_pem(&ca).ok().as_deref() != Some(self.pem.ca.as_str()) {
+        if !has_text(&dir.join(CA_FILE), &self.pem.ca) {
+            let ca = dir.join(NEXT_CA_FILE);
             write_for_owner(&ca, self.pem.ca.as_bytes()).map_err(io_error("writing", &ca))?;
         }
         write_for_owner(&next, self.pem.key.0.as_bytes()).map_err(io_error("writing", &next))?;
         let certificate = dir.join(CERT_FILE);
         write_for_owner(&certificate, self.pem.certificate.as_bytes())
             .map_err(io_error("writing", &certificate))?;
-        rename_durably(&next, &key)
+        self.finish_save(dir)
+    }
+
+    /// Gives the new files of this identity their final names, the key last.
+    fn finish_save(&self, dir: &Path) -> Result<(), IdentityError> {
+        for (next, name, text) in [
+            (NEXT_CA_FILE, CA_FILE, &self.pem.ca),
+            (NEXT_KEY_FILE, KEY_FILE, &self.pem.key.0),
+        ] {
+            if has_text(&dir.join(next), text) {
+                rename_durably(&dir.join(next), &dir.join(name))?;
+            }
+        }
+        Ok(())
     }
 }
 
@@ -101,8 +109,8 @@ fn write_for_owner(path: &Path, bytes: &[u8]) -> io::Result<()> {
     atomic_file::give_to_directory_owner(path)
 }
 
-fn is_key_in(path: &Path, identity: &Identity) -> bool {
-    read_pem(path).is_ok_and(|key| key == identity.pem.key.0)
+fn has_text(path: &Path, pem: &str) -> bool {
+    read_pem(path).is_ok_and(|found| found == pem)
 }
 
 fn rename_durably(from: &Path, to: &Path) -> Result<(), IdentityError> {

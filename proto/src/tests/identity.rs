@@ -375,3 +375,32 @@ fn agents_and_local_admins_have_names() {
         b""
     )));
 }
+
+#[test]
+fn a_change_of_the_authority_can_be_interrupted_after_any_file() {
+    let cluster = ClusterId::random(&mut rand::rng());
+    let [old, new, last] = [(); 3].map(|()| {
+        CertificateAuthority::create(cluster)
+            .unwrap()
+            .issue(Role::Metad, "1")
+            .unwrap()
+    });
+    let pem = new.to_pem();
+    let steps = [
+        ("ca.pem.next", &pem.ca),
+        ("key.pem.next", &pem.key.0),
+        ("cert.pem", &pem.certificate),
+        ("ca.pem", &pem.ca),
+    ];
+    for done in 0..=steps.len() {
+        let dir = tempfile::tempdir().unwrap();
+        old.save(dir.path()).unwrap();
+        for (name, text) in &steps[..done] {
+            std::fs::write(dir.path().join(name), text).unwrap();
+        }
+        let expected = if done < 3 { &old } else { &new };
+        assert_eq!(&Identity::load(dir.path()).unwrap(), expected);
+        last.save(dir.path()).unwrap();
+        assert_eq!(Identity::load(dir.path()).unwrap(), last);
+    }
+}

@@ -493,7 +493,7 @@ async fn silent_connections_do_not_lock_others_out() {
 async fn the_oldest_unauthenticated_connection_is_evicted() {
     let cluster = TestCluster::new();
     let node = small(&cluster).await;
-    let joining = || grpc_join_config(cluster.ca.fingerprint()).unwrap();
+    let joining = || grpc_join_config(cluster.ca.fingerprint()).unwrap().0;
     let stream = TcpStream::connect(&node.address).await.unwrap();
     let name = METAD_SERVER_NAME.try_into().unwrap();
     let oldest = TlsConnector::from(joining()).connect(name, stream).await;

@@ -291,7 +291,7 @@ async fn connect_as(cluster: &TestCluster, node: &TestNode, caller: Caller) -> S
     };
     let config = match &identity {
         Some(identity) => grpc_client_config(identity).unwrap(),
-        None => grpc_join_config(cluster.ca.fingerprint()).unwrap(),
+        None => grpc_join_config(cluster.ca.fingerprint()).unwrap().0,
     };
     let channel = connect(&node.address, config, Duration::from_secs(10));
     let channel = channel.await.unwrap();

@@ -98,7 +98,7 @@ async fn a_certificate_for_one_volume_gives_no_access_to_others() {
 async fn a_client_without_certificate_can_only_join() {
     let cluster = TestCluster::new();
     let node = TestNode::start(&cluster, 1).await;
-    let config = grpc_join_config(cluster.ca.fingerprint()).unwrap();
+    let config = grpc_join_config(cluster.ca.fingerprint()).unwrap().0;
     let channel = connect(&node.address, config, DEADLINE).await.unwrap();
     let refused = Stub::new(versioned(channel.clone()))
         .hello(HelloRequest {})

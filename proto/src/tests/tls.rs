@@ -1,9 +1,13 @@
 //! TLS handshakes between clients and servers of all kinds.
 
 use crate::api::Role;
+use crate::api::{LEAF_VALIDITY, Secret};
 use crate::ca::CertificateAuthority;
 use crate::dial::TlsDial;
-use crate::identity::Identity;
+use crate::identity::{Identity, IdentityPem, KeyRequest, LiveIdentity};
+use crate::internal::Signatures;
+use crate::internal::signatures::AuthorityKey;
+
 use crate::tls::{
     AGENT_SERVER_NAME, CipherPreference, ClientAuth, METAD_SERVER_NAME, client_config,
     negotiated_group, peer_identity, provider, server_config,
@@ -217,4 +221,109 @@ async fn connecting_to_a_node_of_another_cluster_says_so() {
     let (dialled, ()) = tokio::join!(dial.dial(&address), serving);
     let error = dialled.err().unwrap().to_string();
     assert!(error.contains("another cluster"), "{error}");
+}
+
+fn successor(former: &CertificateAuthority, signatures: Signatures) -> CertificateAuthority {
+    CertificateAuthority::create_with(former.cluster(), signatures, Some(&former.facts())).unwrap()
+}
+
+async fn connects(client: &Arc<ClientConfig>, server: &Identity) -> bool {
+    let server = server_config(server, ClientAuth::Required).unwrap();
+    shake(server, Arc::clone(client), METAD_SERVER_NAME)
+        .await
+        .1
+        .is_ok()
+}
+
+#[tokio::test]
+async fn a_cluster_with_ml_dsa_accepts_no_classical_key_even_from_its_own_authority() {
+    let ca = successor(&ca(), Signatures::MlDsa);
+    let request = KeyRequest::new().unwrap();
+    assert!(
+        ca.sign(request.csr_pem(), Role::Metad, "1", LEAF_VALIDITY)
+            .is_err()
+    );
+
+    let node = ca.issue(Role::Metad, "1").unwrap();
+    let der = node.ca_der().unwrap();
+    let key = AuthorityKey::load(&der, &ca.key_pem().0).unwrap().unwrap();
+    let issuer = rcgen::Issuer::from_ca_cert_der(&der, key).unwrap();
+    for signatures in [Signatures::Ecdsa, Signatures::MlDsa] {
+        let key = rcgen::KeyPair::generate_for(signatures.algorithm()).unwrap();
+        let mut params = rcgen::CertificateParams::new([METAD_SERVER_NAME.to_owned()]).unwrap();
+        let name = node.peer().to_string().try_into().unwrap();
+        params.subject_alt_names.push(rcgen::SanType::URI(name));
+        let other = Identity::from_pem(IdentityPem {
+            certificate: params.signed_by(&key, &issuer).unwrap().pem(),
+            key: Secret(key.serialize_pem()),
+            ca: ca.ca_pem().to_owned(),
+        })
+        .unwrap();
+        for (client, server) in [(&node, &other), (&other, &node)] {
+            let connected = connects(&client_config(client).unwrap(), server).await;
+            assert_eq!(connected, signatures == Signatures::MlDsa);
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_running_client_trusts_only_the_authority_of_its_newest_certificate() {
+    let old = successor(&ca(), Signatures::Ecdsa);
+    let new = successor(&old, Signatures::MlDsa);
+    let [old_node, new_node] = [&old, &new].map(|ca| ca.issue(Role::Metad, "1").unwrap());
+    assert!(new_node.supersedes(&old_node) && !old_node.supersedes(&new_node));
+    let live = LiveIdentity::new(old.issue(Role::Client, "*").unwrap());
+    let client = client_config(&live).unwrap();
+    assert!(connects(&client, &old_node).await && !connects(&client, &new_node).await);
+    live.replace(new.issue(Role::Client, "*").unwrap()).unwrap();
+    assert!(connects(&client, &new_node).await);
+    let lenient = server_config(&old_node, ClientAuth::Optional).unwrap();
+    let refusal = shake(lenient, client, METAD_SERVER_NAME)
+        .await
+        .1
+        .err()
+        .unwrap();
+    assert!(refusal.to_string().contains("UnknownIssuer"), "{refusal}");
+}
+
+/// With `--nocapture`, this prints the cost of a handshake.
+#[test]
+fn a_handshake_with_ml_dsa_needs_no_further_flight() {
+    const ROUNDS: u32 = 100;
+    for signatures in [Signatures::Ecdsa, Signatures::MlDsa] {
+        let node = successor(&ca(), signatures)
+            .issue(Role::Metad, "1")
+            .unwrap();
+        let client = client_config(&node).unwrap();
+        let server = server_config(&node, ClientAuth::Required).unwrap();
+        let mut flights = Vec::new();
+        let began = std::time::Instant::now();
+        for _ in 0..ROUNDS {
+            let name = METAD_SERVER_NAME.try_into().unwrap();
+            let mut from = rustls::Connection::from(
+                rustls::ClientConnection::new(Arc::clone(&client), name).unwrap(),
+            );
+            let mut to = rustls::Connection::from(
+                rustls::ServerConnection::new(Arc::clone(&server)).unwrap(),
+            );
+            flights.clear();
+            while from.wants_write() {
+                let mut bytes = Vec::new();
+                while from.write_tls(&mut bytes).unwrap() > 0 {}
+                flights.push(bytes.len());
+                let mut rest = &bytes[..];
+                while !rest.is_empty() {
+                    to.read_tls(&mut rest).unwrap();
+                    to.process_new_packets().unwrap();
+                }
+                std::mem::swap(&mut from, &mut to);
+            }
+            assert!(!from.is_handshaking() && !to.is_handshaking());
+        }
+        println!(
+            "{signatures}: {flights:?} bytes, {:?}",
+            began.elapsed() / ROUNDS
+        );
+        assert_eq!(flights.len(), 3);
+    }
 }

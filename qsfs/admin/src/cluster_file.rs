@@ -50,7 +50,7 @@ pub fn named(cluster: Option<&Path>) -> Option<PathBuf> {
 /// Issues the short-lived certificate of a local admin, with the authority in the data directory of a metad.
 pub fn local_admin(data: &Path) -> anyhow::Result<Context> {
     let (node, _, authority) = DataDir::read(data)?;
-    let request = KeyRequest::new()?;
+    let request = KeyRequest::with(authority.facts().signatures)?;
     let name = local_admin_name(node.name.as_str());
     let who = (Role::Admin, LOCAL_ADMIN);
     let certificate =

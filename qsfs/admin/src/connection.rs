@@ -99,7 +99,7 @@ impl ClusterConnection {
 
     /// Requests a new certificate for a recovery kit of a volume. Only an admin may do so.
     pub async fn kit_identity(&self, volume: VolumeId) -> anyhow::Result<Identity> {
-        let request = KeyRequest::new()?;
+        let request = KeyRequest::with(self.context.identity().authority().signatures)?;
         let certificate = self
             .client
             .issue_client_certificate(request.csr_pem(), Some(volume))
@@ -109,7 +109,7 @@ impl ClusterConnection {
 
     /// Like [`Self::kit_identity`], for a kit whose holder may only read.
     pub async fn read_only_kit_identity(&self, volume: VolumeId) -> anyhow::Result<Identity> {
-        let request = KeyRequest::new()?;
+        let request = KeyRequest::with(self.context.identity().authority().signatures)?;
         let certificate = self
             .client
             .issue_read_only_certificate(request.csr_pem(), volume)

@@ -307,6 +307,7 @@ async fn bootstrap(layout: &DevLayout, member: &DevMember) -> anyhow::Result<Chi
     let mut command = qsfs_command(layout, member)?;
     command
         .args(["metad", "bootstrap", "--name", &member.name])
+        .args(["--signatures", &options.signatures.to_string()])
         .args(["--location", &member.location, "--listen", &member.address])
         .arg("--data")
         .arg(process.data())

@@ -131,7 +131,7 @@ fn acceptor(
 
 impl WebSite {
     async fn status(&self, who: (Role, &str), name: &str) -> anyhow::Result<Status> {
-        let request = KeyRequest::new()?;
+        let request = KeyRequest::with(self.authority.facts().signatures)?;
         let certificate =
             self.authority
                 .sign_named(request.csr_pem(), who, Some(name), READER_LIFE)?;
