@@ -64,7 +64,19 @@ async fn join_again(
         location: config.location.to_string(),
         address: String::new(),
     };
-    let (renewed, _) = qsfs_proto::join::join(&token, joiner).await?;
+    let (renewed, grant) = qsfs_proto::join::join(&token, joiner).await?;
+    renewed
+        .authority()
+        .check_not_replaced_by(&current.authority())?;
+    // The holder of the former key could have given the agent other addresses. A running agent owns its configuration.
+    if renewed.has_newer_authority_than(current)
+        && let Ok(stopped) = AgentDir::open(data)
+    {
+        stopped.save(&AgentConfig {
+            metad: grant.endpoints,
+            ..config.clone()
+        })?;
+    }
     if renewed.peer() != current.peer() {
         let other = IdentityError::OtherIdentity {
             found: renewed.peer().clone(),

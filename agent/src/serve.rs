@@ -80,7 +80,8 @@ pub async fn serve(
     Ok(())
 }
 
-/// Serves with the ids and the listening address in `config`. Returns a new configuration when one of them has changed.
+/// Serves with the ids and the listening address in `config`. Returns a configuration with which to start again when one
+/// of them or the certificate authority has changed.
 async fn serve_with(
     config: AgentConfig,
     data: &Arc<AgentDir>,
@@ -139,14 +140,8 @@ async fn serve_with(
         )
     };
     tasks.spawn(stop.clone().run_until_cancelled_owned(following).map(drop));
-    let renewal = Renewal::new(
-        identity,
-        Arc::new(IdentityDir(data.identity())),
-        Arc::new(client.clone()),
-        certificate::REJOIN_ADVICE,
-    );
-    let on_renewal = Arc::clone(&renewed);
-    tasks.spawn(renewal.run(move |_| on_renewal.notify_one(), stop.clone()));
+    let authority = identity.current().authority();
+    tasks.spawn(keep_renewed(&identity, data, &client, &renewed, &stop));
     tracing::info!(
         %agent,
         location = %config.location,
@@ -182,7 +177,36 @@ async fn serve_with(
         address,
         reason: error.to_string(),
     })?;
+    if changed.is_none() && identity.current().authority() != authority && !shutdown.is_cancelled()
+    {
+        return data.load();
+    }
     Ok(changed)
+}
+
+/// Renews the certificate until `stop`. A certificate of a new authority cancels `stop`, because the server must start
+/// again: that closes all connections which the former authority has admitted.
+fn keep_renewed(
+    identity: &LiveIdentity,
+    data: &AgentDir,
+    client: &MetadClient,
+    renewed: &Arc<Notify>,
+    stop: &CancellationToken,
+) -> impl Future<Output = ()> + use<> {
+    let authority = identity.current().authority();
+    let renewal = Renewal::new(
+        identity.clone(),
+        Arc::new(IdentityDir(data.identity())),
+        Arc::new(client.clone()),
+        certificate::REJOIN_ADVICE,
+    );
+    let renewed = Arc::clone(renewed);
+    let restart = stop.clone();
+    let on_renewal = move |new: &Identity| match new.authority() == authority {
+        true => renewed.notify_one(),
+        false => restart.cancel(),
+    };
+    renewal.run(on_renewal, stop.clone())
 }
 
 /// The configuration of the server of the hosted backends.

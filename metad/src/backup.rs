@@ -92,6 +92,8 @@ pub(crate) struct VerifiedBackup {
     /// Ids and addresses of the voters.
     pub(crate) voters: BTreeMap<u64, String>,
     ca_pem: String,
+    /// The rows that exist once, the members and the backends.
+    setup: MemoryKv,
 }
 
 /// Verifies a backup and returns its summary.
@@ -114,7 +116,8 @@ pub(crate) fn read_with_key(
         path: key_path.clone(),
         reason: format!(
             "{problem}; without the key of the certificate authority no cluster can be restored from this backup: \
-             copy DATA/ca-key.pem of any metad of cluster {} there",
+             copy DATA/ca-key.pem of any metad of cluster {} there. The keys of replaced authorities are in \
+             DATA/backups",
             whole.facts.cluster
         ),
     };
@@ -129,7 +132,7 @@ pub(crate) fn read(path: &Path) -> Result<VerifiedBackup, NodeError> {
     let mut records = 0;
     let mut volumes = 0;
     let mut row_bytes = 0;
-    let mut singles = MemoryKv::default();
+    let mut setup = MemoryKv::default();
     let meta = snapshot::read_rows(&DiskMedia, path, |batch| {
         for (key, value) in batch.iter() {
             let of = |table: Table| u64::from(key.first() == Some(&(table as u8)));
@@ -138,8 +141,9 @@ pub(crate) fn read(path: &Path) -> Result<VerifiedBackup, NodeError> {
             volumes += of(Table::Volume);
             row_bytes += (ROW_HEAD_BYTES + key.len() + value.as_ref().map_or(0, Vec::len)) as u64;
         }
-        let single = |key: &[u8]| key.first() == Some(&(Table::Single as u8));
-        singles.commit(batch.into_iter().filter(|(key, _)| single(key)));
+        let tables = [Table::Single, Table::Member, Table::Backend].map(|table| table as u8);
+        let is_setup = |key: &[u8]| key.first().is_some_and(|table| tables.contains(table));
+        setup.commit(batch.into_iter().filter(|(key, _)| is_setup(key)));
         Ok(())
     })?;
     let damaged = |reason: String| StateMachineError::Snapshot {
@@ -153,7 +157,7 @@ pub(crate) fn read(path: &Path) -> Result<VerifiedBackup, NodeError> {
         let text = format!("{} bytes follow its end", found - length);
         return Err(damaged(text).into());
     }
-    let state = State::new(&singles);
+    let state = State::new(&setup);
     let cluster = state.cluster().map_err(StateMachineError::from)?;
     let cluster = cluster.ok_or_else(|| damaged("it belongs to no cluster".into()))?;
     let (applied, term) = meta
@@ -172,6 +176,7 @@ pub(crate) fn read(path: &Path) -> Result<VerifiedBackup, NodeError> {
         },
         voters: voters(&meta.last_membership),
         ca_pem: cluster.ca_pem,
+        setup,
     })
 }
 
@@ -189,6 +194,23 @@ fn io(step: &'static str, path: &Path) -> impl FnOnce(std::io::Error) -> NodeErr
 
 fn folder(data: &Path) -> PathBuf {
     data.join("backups")
+}
+
+/// Reads the identity of the cluster, its members and its backends from a backup.
+#[doc(hidden)]
+pub fn setup_of(path: &Path) -> Result<State<MemoryKv>, NodeError> {
+    Ok(State::new(read(path)?.setup))
+}
+
+/// Saves the key of an authority that is being replaced, because the backups of its time need it.
+pub(crate) fn keep_former_key(data: &Path, former: &CertificateAuthority) -> Result<(), NodeError> {
+    let dir = folder(data);
+    if !dir.exists() {
+        return Ok(());
+    }
+    let path = key_path(&dir.join(former.facts().short_name()));
+    qsfs_proto::identity::write_private(&path, former.key_pem().0.as_bytes())
+        .map_err(io("write", &path))
 }
 
 /// The backups in a data directory, oldest first.

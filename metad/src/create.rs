@@ -202,6 +202,7 @@ fn with_advice(error: MetadError) -> MetadError {
 /// Locks the directory of a node. Refuses a node with an unfinished recovery, which must not run.
 fn lock(data: &Path) -> Result<DataDir, NodeError> {
     let dir = DataDir::lock_node(data)?;
+    crate::disaster_recovery::authority::check_finished(&dir)?;
     if dir.is_recovering() {
         let data = data.display();
         return Err(NodeError::Option(format!(

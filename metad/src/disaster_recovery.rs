@@ -14,9 +14,11 @@
 //! stay until the new node is complete. Meanwhile the directory belongs to no cluster, and only another recovery opens
 //! it.
 
+pub(crate) mod authority;
 pub(crate) mod history;
 
 use crate::backup::{self, BackupFacts};
+use crate::log::LogError;
 use crate::log::storage::LogStore;
 use crate::node::datadir::{DataDir, NodeFile};
 use crate::node::{self, Core, NodeError};
@@ -89,7 +91,14 @@ pub async fn restore(options: RestoreOptions) -> Result<Restored, NodeError> {
         (options.listen.clone(), advertise.clone()),
     );
     let identity = authority.issue(Role::Metad, &id.to_string())?;
-    let tokens = start_cluster(&dir, &node, &identity, &authority).await?;
+    let tokens = start_cluster(
+        &dir,
+        &node,
+        &identity,
+        &authority,
+        &[Role::Metad; METAD_TOKENS],
+    )
+    .await?;
     dir.initialise(&node, &identity, authority.key_pem())?;
     let admin = authority.issue(Role::Admin, ADMIN_NAME)?;
     Ok(Restored {
@@ -106,51 +115,38 @@ pub async fn restore(options: RestoreOptions) -> Result<Restored, NodeError> {
 /// Refused while the other metads can still form a majority.
 pub async fn recover(options: RecoverOptions) -> Result<Recovery, NodeError> {
     let dir = DataDir::lock_node(&options.data)?;
+    authority::check_finished(&dir)?;
     let (node, _, authority) = dir.load()?;
     let saved = dir.recovered();
     let interrupted = dir.is_recovering();
-    let (survivor, memory, short) = if interrupted && saved.exists() {
-        // An interrupted recovery may have set the log and state aside already, so read the saved copy.
-        (SurvivorState::from_backup(&saved)?, None, None)
-    } else {
-        let opened = node::open_stopped(dir.path(), node.cluster);
-        let (log, machine, short) = opened.map_err(|error| with_advice(error, dir.path()))?;
-        let survivor = SurvivorState::from_disk(&log, &machine)?;
-        (survivor, Some((log, machine)), short)
-    };
-    check_majority_lost(&dir, &node, &authority, &survivor.membership).await?;
+    let survivor = Survivor::open(&dir, &node, interrupted)?;
+    check_majority_lost(&dir, &node, &authority, &survivor.state.membership).await?;
     if !options.apply {
         return Ok(Recovery::Plan {
             name: node.name,
-            applied: survivor.applied,
-            term: survivor.term,
-            time_ms: survivor.time_ms,
+            applied: survivor.state.applied,
+            term: survivor.state.term,
+            time_ms: survivor.state.time_ms,
             interrupted,
-            short: short.map(|error| error.to_string()),
+            short: survivor.short.map(|error| error.to_string()),
         });
     }
-    if let Some(error) = &short {
-        tracing::warn!(metad = %node.id, %error, "the new cluster lacks entries that this node once had");
+    if !interrupted {
+        dir.begin_recovery()?;
     }
-    if let Some((log, machine)) = memory {
-        if !interrupted {
-            dir.begin_recovery()?;
-        }
-        save_survivor(&log, &machine, &saved)?;
-    }
-    let facts = backup::verify(&saved)?;
+    let facts = survivor.save(&saved)?;
     dir.set_aside(&node)?;
-    let member = |id| MemberRow {
-        id,
-        name: node.name.clone(),
-        location: node.location.clone(),
-        address: node.advertise.clone(),
-        removed: false,
-    };
-    let id = build_state(dir.path(), &saved, member)?;
+    let id = build_state(dir.path(), &saved, |id| member_row(&node, id))?;
     let renewed = NodeFile { id, ..node.clone() };
     let identity = authority.issue(Role::Metad, &id.to_string())?;
-    let tokens = start_cluster(&dir, &renewed, &identity, &authority).await?;
+    let tokens = start_cluster(
+        &dir,
+        &renewed,
+        &identity,
+        &authority,
+        &[Role::Metad; METAD_TOKENS],
+    )
+    .await?;
     dir.become_node(&renewed, &identity)?;
     std::fs::remove_file(&saved).map_err(StateMachineError::io("remove", &saved))?;
     let admin = authority.issue(Role::Admin, ADMIN_NAME)?;
@@ -159,6 +155,57 @@ pub async fn recover(options: RecoverOptions) -> Result<Recovery, NodeError> {
         tokens,
         facts,
     })))
+}
+
+fn member_row(node: &NodeFile, id: MetadId) -> MemberRow {
+    MemberRow {
+        id,
+        name: node.name.clone(),
+        location: node.location.clone(),
+        address: node.advertise.clone(),
+        removed: false,
+    }
+}
+
+/// The stopped node from which a cluster starts again.
+struct Survivor {
+    state: SurvivorState,
+    /// Its log and state, unless an interrupted attempt has saved them.
+    memory: Option<(LogStore, StateMachine)>,
+    /// Why the end of its log is missing, if it is.
+    short: Option<LogError>,
+}
+
+impl Survivor {
+    fn open(dir: &DataDir, node: &NodeFile, interrupted: bool) -> Result<Self, NodeError> {
+        let saved = dir.recovered();
+        if interrupted && saved.exists() {
+            // An interrupted recovery may have set the log and state aside already, so read the saved copy.
+            return Ok(Self {
+                state: SurvivorState::from_backup(&saved)?,
+                memory: None,
+                short: None,
+            });
+        }
+        let opened = node::open_stopped(dir.path(), node.cluster);
+        let (log, machine, short) = opened.map_err(|error| with_advice(error, dir.path()))?;
+        Ok(Self {
+            state: SurvivorState::from_disk(&log, &machine)?,
+            memory: Some((log, machine)),
+            short,
+        })
+    }
+
+    /// Closes the log and state, and leaves a verified copy of them in `saved`.
+    fn save(self, saved: &Path) -> Result<BackupFacts, NodeError> {
+        if let Some(error) = &self.short {
+            tracing::warn!(%error, "the new cluster lacks entries that this node once had");
+        }
+        if let Some((log, machine)) = self.memory {
+            save_survivor(&log, &machine, saved)?;
+        }
+        backup::verify(saved)
+    }
 }
 
 /// Adds the alternatives to an error about a damaged survivor.
@@ -399,9 +446,10 @@ async fn start_cluster(
     node: &NodeFile,
     identity: &Identity,
     authority: &CertificateAuthority,
+    token_roles: &[Role],
 ) -> Result<Vec<JoinToken>, NodeError> {
     let core = node::start(dir, node, identity).await?;
-    let begun = first_entries(&core, node, authority).await;
+    let begun = first_entries(&core, node, authority, token_roles).await;
     let stopped = core.raft.shutdown().await;
     stopped.map_err(failed)?;
     core.machine.flush()?;
@@ -412,6 +460,7 @@ async fn first_entries(
     core: &Core,
     node: &NodeFile,
     authority: &CertificateAuthority,
+    token_roles: &[Role],
 ) -> Result<Vec<JoinToken>, NodeError> {
     let raft = &core.raft;
     let members = BTreeMap::from([(node.id.0, BasicNode::new(node.advertise.clone()))]);
@@ -420,9 +469,9 @@ async fn first_entries(
     let leads = leads.current_leader(node.id.0, "the only metad leads");
     leads.await.map_err(failed)?;
     let mut tokens = Vec::new();
-    for _ in 0..METAD_TOKENS {
+    for &role in token_roles {
         let token = JoinToken::new(
-            Role::Metad,
+            role,
             authority.cluster(),
             authority.fingerprint(),
             vec![node.advertise.clone()],
@@ -430,7 +479,7 @@ async fn first_entries(
         )?;
         let create = Mutation::CreateToken {
             hash: token.secret_hash(),
-            role: Role::Metad,
+            role,
             ttl_ms: BOOTSTRAP_TOKEN_TTL_MS,
         };
         let entry = Entry::internal(clock::now_ms(), Command::Mutation(create));

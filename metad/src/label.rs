@@ -112,6 +112,11 @@ pub fn key_of(secret: &str) -> VolumeKey {
     ))
 }
 
+fn messages_of(sealed: &[u8]) -> Option<Vec<&[u8]>> {
+    let sealed = sealed.strip_prefix(FORMER_LABEL_PREFIX).unwrap_or(sealed);
+    postcard::from_bytes(sealed.strip_prefix(MAGIC)?).ok()
+}
+
 /// Picks one hosted backend of each agent.
 pub(crate) fn one_per_agent(backends: &[Backend]) -> Vec<BackendId> {
     let hosted = backends.iter().filter(|backend| backend.address.tls);
@@ -208,21 +213,26 @@ impl ClusterLabel {
                     .map_err(other)?,
             );
         }
+        messages.extend(self.authority()?.facts().label_salt().map(Vec::from));
         postcard::to_extend(&messages, MAGIC.to_vec()).map_err(other)
+    }
+
+    /// Returns the salt of the secrets that open an encrypted label. It is shorter than any encrypted message.
+    #[doc(hidden)]
+    pub fn salt_of(sealed: &[u8]) -> Option<[u8; 32]> {
+        messages_of(sealed)?.pop()?.try_into().ok()
     }
 
     /// Decrypts a label with a key from [`key_of`]. Returns `None` if the key is wrong or the label is damaged.
     pub fn open(sealed: &[u8], key: &VolumeKey) -> Option<Self> {
-        let former = sealed.strip_prefix(FORMER_LABEL_PREFIX);
-        let sealed = former.unwrap_or(sealed);
-        let messages: Vec<&[u8]> = postcard::from_bytes(sealed.strip_prefix(MAGIC)?).ok()?;
+        let messages = messages_of(sealed)?;
         let (body, keys) = messages.split_first()?;
         let own = keys
             .iter()
             .find_map(|message| PLACE.open(key, message)?.try_into().ok())
             .map(VolumeKey::from_bytes);
         Some(Self {
-            is_former: former.is_some(),
+            is_former: sealed.starts_with(FORMER_LABEL_PREFIX),
             ..postcard::from_bytes(&PLACE.open(own.as_ref().unwrap_or(key), body)?).ok()?
         })
     }

@@ -96,6 +96,8 @@ pub struct MetadClient {
     observed: Option<ObservedFreshness>,
     /// The retained state that reads show instead of the present ([`Self::at_state`]).
     state: Option<Arc<RetainedState>>,
+    /// `None` if the connections do not use TLS.
+    identity: Option<LiveIdentity>,
 }
 
 /// Collects how fresh the answers to a client of [`MetadClient::observed`] were.
@@ -181,9 +183,18 @@ impl MetadClient {
     ) -> Result<Self, MetadError> {
         let identity = identity.into();
         let cluster = identity.peer().cluster;
-        let dial =
-            TlsDial::of(identity).map_err(|error| MetadError::Unreachable(error.to_string()))?;
-        Self::over(endpoints, dial, cluster, client, timing)
+        let dial = TlsDial::of(identity.clone())
+            .map_err(|error| MetadError::Unreachable(error.to_string()))?;
+        Ok(Self {
+            identity: Some(identity),
+            ..Self::over(endpoints, dial, cluster, client, timing)?
+        })
+    }
+
+    /// The certificate authority that this client trusts now.
+    #[doc(hidden)]
+    pub fn authority(&self) -> Option<crate::internal::AuthorityFacts> {
+        Some(self.identity.as_ref()?.current().authority())
     }
 
     /// [`Self::with_timing`] over connections that `dial` opens.
@@ -211,6 +222,7 @@ impl MetadClient {
             consistency: Consistency::Linearizable,
             observed: None,
             state: None,
+            identity: None,
         })
     }
 

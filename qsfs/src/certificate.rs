@@ -1,11 +1,13 @@
 //! `qsfs certificate`: show or renew a certificate by hand. Daemons and commands renew theirs automatically.
 
+mod authority;
+
 use crate::output::{TextTable, print, print_json};
 use crate::units;
 use anyhow::{Context as _, bail};
 use clap::{Args, Subcommand};
 use qsfs_admin::cluster_file::{self, ADMIN, EXPIRED_ADVICE, certificate_lifetime};
-use qsfs_proto::api::Role;
+use qsfs_proto::api::{JoinGrant, Role};
 use qsfs_proto::context::{Context, ContextError};
 use qsfs_proto::identity::Identity;
 use qsfs_proto::join::{Joiner, join};
@@ -41,6 +43,11 @@ pub(crate) enum CertificateCommand {
         #[arg(long, value_name = "DATA", conflicts_with_all = ["token_file", "data"])]
         authority: Option<PathBuf>,
     },
+    /// Give the cluster a new certificate authority, such as after the theft of a metadata node; run it on one stopped
+    /// metadata node
+    ReplaceAuthority(authority::ReplaceArguments),
+    /// Give this machine certificates of a new authority; stop its metadata node first
+    Follow(authority::FollowArguments),
 }
 
 /// The options that select a certificate: that of a daemon, or that of the cluster file.
@@ -56,6 +63,10 @@ pub(crate) async fn run(
     cluster: Option<&Path>,
 ) -> anyhow::Result<()> {
     match command {
+        CertificateCommand::ReplaceAuthority(arguments) => {
+            authority::replace(arguments, cluster).await
+        }
+        CertificateCommand::Follow(arguments) => authority::follow(arguments, cluster).await,
         CertificateCommand::Show { of, json } => show(&load(of, cluster)?, *json),
         CertificateCommand::Renew {
             of,
@@ -125,7 +136,10 @@ async fn renew_daemon(data: &Path, token: Option<&str>) -> anyhow::Result<Identi
         .with_context(|| format!("{} holds no metad or agent", data.display()))?;
     match identity.role() {
         Role::Metad if token.is_some() => {
-            bail!("--token-file is not needed: a metadata node signs its own certificate")
+            bail!(
+                "--token-file is not needed: a metadata node signs its own certificate. After a replacement of the \
+                 authority, run `qsfs certificate follow`"
+            )
         }
         Role::Metad => {
             let lifetime = certificate_lifetime(data, &identity).await?;
@@ -153,8 +167,13 @@ async fn renew_cluster_file(
     };
     let context = Context::load(&path)?;
     let current = context.identity();
+    let mut endpoints = context.endpoints().to_vec();
     let renewed = match (token, authority) {
-        (Some(token), _) => renew_with_token(&context, token).await?,
+        (Some(token), _) => {
+            let (renewed, grant) = renew_with_token(&context, token).await?;
+            endpoints = grant.endpoints;
+            renewed
+        }
         (None, Some(data)) => {
             let authority = qsfs_metad::authority(data)?;
             if authority.cluster() != current.cluster() {
@@ -176,7 +195,12 @@ async fn renew_cluster_file(
             renewal::request(&client, current).await?
         }
     };
-    let kept = Context::update(&path, |context| context.with_identity(renewed))?;
+    renewed
+        .authority()
+        .check_not_replaced_by(&current.authority())?;
+    let kept = Context::update(&path, |context| {
+        context.with_identity(renewed).with_endpoints(endpoints)
+    })?;
     Ok(kept.identity().clone())
 }
 
@@ -188,7 +212,7 @@ async fn create_admin_file(path: &Path, data: &Path) -> anyhow::Result<Identity>
     Ok(admin)
 }
 
-async fn renew_with_token(context: &Context, token: &str) -> anyhow::Result<Identity> {
+async fn renew_with_token(context: &Context, token: &str) -> anyhow::Result<(Identity, JoinGrant)> {
     let token: JoinToken = token.parse()?;
     let current = context.identity();
     if token.role() != current.role() || token.cluster() != current.cluster() {
@@ -206,5 +230,5 @@ async fn renew_with_token(context: &Context, token: &str) -> anyhow::Result<Iden
         location: String::new(),
         address: String::new(),
     };
-    Ok(join(&token, joiner).await?.0)
+    Ok(join(&token, joiner).await?)
 }

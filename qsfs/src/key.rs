@@ -97,6 +97,14 @@ async fn export(
     let mut kit = saved_kit(&connection, volume).await?;
     if read_only {
         kit = read_only::narrow(&connection, kit).await?;
+    } else if kit.identity.authority() != connection.context().identity().authority() {
+        let identity = match kit.identity.peer().is_read_only() {
+            true => connection.read_only_kit_identity(kit.volume_id).await,
+            false => connection.kit_identity(kit.volume_id).await,
+        };
+        kit.identity = identity.context(
+            "the kit needs a certificate of the present authority, which only an admin gets",
+        )?;
     }
     kit.endpoints = endpoints::for_kit(&connection, Some(&kit), notice).await;
     kit.save(path)?;
@@ -168,7 +176,10 @@ async fn verify(path: &Path, cluster: Option<&Path>) -> anyhow::Result<()> {
     let (kit, damaged) = RecoveryKit::load_checked(path)?;
     let ended = kit.identity.expires_ms()? <= qsfs_proto::clock::now_ms();
     let file = matching_cluster_file(&kit, cluster);
-    let context = if ended {
+    let is_replaced = file
+        .as_ref()
+        .is_some_and(|(_, file)| file.identity().has_newer_authority_than(&kit.identity));
+    let context = if ended || is_replaced {
         let connection = ClusterConnection::open(cluster).context(
             "the certificate in the kit has expired, and there is no cluster file to connect with",
         )?;
@@ -202,6 +213,8 @@ async fn verify(path: &Path, cluster: Option<&Path>) -> anyhow::Result<()> {
     }
     let note = if ended {
         "; its certificate has expired: run `qsfs client join` before you mount with it"
+    } else if is_replaced {
+        "; its certificate is of a former authority: mount it with a cluster file, or run `qsfs key export-kit`"
     } else {
         ""
     };

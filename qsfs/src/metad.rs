@@ -38,7 +38,7 @@ pub(crate) const CLUSTER_FILE_LABEL: &str = "cluster file: ";
 pub(crate) const DATA_DIR: &str = qsfs_admin::internal::METAD_DATA_DIR;
 
 /// Name of the cluster file in a data directory.
-const CLUSTER_FILE: &str = "cluster.toml";
+pub(crate) const CLUSTER_FILE: &str = "cluster.toml";
 
 /// Number of agent tokens that a bootstrap prints.
 const AGENT_TOKENS: usize = 4;

@@ -4,6 +4,7 @@
 //! label -> scan all backends -> records -> with each kit: the newest complete state -> a backup file -> restore
 //! ```
 
+mod former_authority;
 pub(crate) mod source;
 mod volume_planner;
 
@@ -85,7 +86,7 @@ pub(crate) async fn run(arguments: RecoverArguments, cluster: Option<&Path>) -> 
         Decision::Apply => {
             let file = scratch.join("backup");
             write_backup(&label, plan, history, &file)?;
-            backup::apply(file, &arguments.node, cluster).await?;
+            backup::apply(file, &arguments.node, &arguments.keys, cluster).await?;
             Ok(work_dir.remove()?)
         }
     }

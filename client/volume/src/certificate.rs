@@ -5,10 +5,12 @@
 
 use crate::error::MountError;
 use crate::kit::RecoveryKit;
+use parking_lot::Mutex;
 use qsfs_proto::api::MetadError;
 use qsfs_proto::identity::{Identity, VolumeScope};
 use qsfs_proto::renewal::{IdentityStore, RenewalError};
 use std::path::PathBuf;
+use std::time::SystemTime;
 
 /// Advice for an expired certificate.
 pub(crate) const ADVICE: &str = "create a token (`qsfs token create --role client`), then run \
@@ -21,10 +23,12 @@ pub fn check(identity: &Identity) -> Result<(), MountError> {
     checked.map_err(|error| MountError::Identity(error.to_string()))
 }
 
-/// Whether the certificate of the kit must be used, because `identity` is limited to another volume of its cluster.
+/// Whether the certificate of the kit must be used, because `identity` is limited to another volume of its cluster, or
+/// is of an authority that was replaced.
 pub fn needs_kit(kit: &RecoveryKit, identity: &Identity) -> bool {
-    identity.cluster() == kit.cluster
-        && matches!(identity.peer().volume_scope(), Some(VolumeScope::One(own)) if own != kit.volume_id)
+    let is_for_other_volume = identity.cluster() == kit.cluster
+        && matches!(identity.peer().volume_scope(), Some(VolumeScope::One(own)) if own != kit.volume_id);
+    is_for_other_volume || kit.identity.has_newer_authority_than(identity)
 }
 
 /// Refuses to write with a read-only kit or a read-only identity. The kit counts even beside a cluster file that may
@@ -44,7 +48,32 @@ pub fn check_may_write(kit: &RecoveryKit, identity: &Identity) -> Result<(), Mou
 }
 
 /// The copy of the recovery kit in a state directory. Only the mount that holds the directory's lock writes it.
-pub(crate) struct KitIdentityStore(pub(crate) PathBuf);
+pub(crate) struct KitIdentityStore {
+    copy: PathBuf,
+    /// The kit that the user has named. Replacing that file makes the mount follow a new authority.
+    given: Option<PathBuf>,
+    given_mtime: Mutex<Option<SystemTime>>,
+}
+
+impl KitIdentityStore {
+    pub(crate) fn new(copy: PathBuf, given: Option<PathBuf>) -> Self {
+        Self {
+            copy,
+            given,
+            given_mtime: Mutex::default(),
+        }
+    }
+
+    /// Reads the given kit if it has changed. A pipe is never opened again, because that could wait forever.
+    fn changed_identity(&self) -> Option<Identity> {
+        let path = self.given.as_deref().filter(|path| path.is_file())?;
+        let mtime = path.metadata().ok()?.modified().ok();
+        let mut known = self.given_mtime.lock();
+        let (kit, _) = (*known != mtime).then(|| RecoveryKit::load_checked(path).ok())??;
+        *known = mtime;
+        Some(kit.identity)
+    }
+}
 
 fn failed(error: crate::kit::KitError) -> RenewalError {
     RenewalError::Home(Box::new(error))
@@ -52,11 +81,17 @@ fn failed(error: crate::kit::KitError) -> RenewalError {
 
 impl IdentityStore for KitIdentityStore {
     fn load(&self) -> Result<Identity, RenewalError> {
-        Ok(RecoveryKit::load(&self.0).map_err(failed)?.identity)
+        let kept = RecoveryKit::load(&self.copy).map_err(failed)?.identity;
+        match self.changed_identity() {
+            Some(given) if given.has_newer_authority_than(&kept) && given.peer() == kept.peer() => {
+                self.keep(&given)
+            }
+            _ => Ok(kept),
+        }
     }
 
     fn keep(&self, identity: &Identity) -> Result<Identity, RenewalError> {
-        let kit = RecoveryKit::load(&self.0).map_err(failed)?;
+        let kit = RecoveryKit::load(&self.copy).map_err(failed)?;
         if kit.identity.supersedes(identity) {
             return Ok(kit.identity);
         }
@@ -64,7 +99,7 @@ impl IdentityStore for KitIdentityStore {
             identity: identity.clone(),
             ..kit
         };
-        renewed.save(&self.0).map_err(failed)?;
+        renewed.save(&self.copy).map_err(failed)?;
         Ok(renewed.identity)
     }
 }

@@ -133,6 +133,12 @@ pub trait Cluster: Send + Sync + 'static {
     fn began_anew(&self) -> u64 {
         0
     }
+
+    /// Returns the salt for the secret with which the kit opens the label of the cluster.
+    #[doc(hidden)]
+    fn label_salt(&self) -> Option<[u8; 32]> {
+        None
+    }
 }
 
 #[async_trait]
@@ -268,6 +274,10 @@ impl Cluster for MetadClient {
 
     fn began_anew(&self) -> u64 {
         Self::began_anew(self)
+    }
+
+    fn label_salt(&self) -> Option<[u8; 32]> {
+        self.authority()?.label_salt()
     }
 }
 

@@ -48,7 +48,11 @@ impl Provisioner {
     ) -> Result<()> {
         if let Some(mut kit) = kit_in(secret)?
             && is_ours(&kit, connection)
-            && is_due(&kit.context(), addresses)?
+            && (is_due(&kit.context(), addresses)?
+                || connection
+                    .context()
+                    .identity()
+                    .has_newer_authority_than(&kit.identity))
         {
             kit.identity = connection.kit_identity(kit.volume_id).await?;
             kit.endpoints = addresses.to_vec();

@@ -17,6 +17,7 @@
 //! cluster's identity, id counters and log time), [`retention`] (earlier states of volumes), [`audit`].
 
 pub mod audit;
+pub(crate) mod authority;
 pub mod backends;
 pub mod changes;
 pub mod clients;

@@ -36,6 +36,7 @@ use generation::{
 };
 use openraft::{EntryPayload, RaftLogId};
 use parking_lot::{Mutex, RwLock};
+use qsfs_metad_state::internal::NewAuthority;
 use qsfs_metad_state::state::changes::Changes;
 use qsfs_metad_state::state::command::MemberRow;
 use qsfs_metad_state::state::kv::{Kv, KvError};
@@ -216,12 +217,34 @@ impl StateMachine {
         backup: &Path,
         member: impl FnOnce(MetadId) -> MemberRow,
     ) -> Result<Self, StateMachineError> {
+        Self::restarted(dir, backup, |state, now_ms| {
+            state.restart_cluster(now_ms / 1_000, os_random(), member)
+        })
+    }
+
+    /// Works like [`Self::from_backup`], under a new certificate authority.
+    #[doc(hidden)]
+    pub fn with_new_authority(
+        dir: &Path,
+        backup: &Path,
+        new: NewAuthority,
+    ) -> Result<Self, StateMachineError> {
+        Self::restarted(dir, backup, |state, now_ms| {
+            state.replace_authority(now_ms, new)
+        })
+    }
+
+    fn restarted(
+        dir: &Path,
+        backup: &Path,
+        restart: impl FnOnce(&mut State<&Rows>, u64) -> Result<(), KvError>,
+    ) -> Result<Self, StateMachineError> {
         let env = Environment::real();
         let state = make_dirs(&env, dir)?;
         let kv = load_generation(&env, &state, 0, backup, |_| Ok(()))?;
         make_current(&env, &state, &kv)?;
         let mut changes = State::new(&kv);
-        changes.restart_cluster(env.clock.now_ms() / 1_000, os_random(), member)?;
+        restart(&mut changes, env.clock.now_ms())?;
         let (mut batch, _) = changes.into_changes();
         // The new cluster begins with an empty log: no entry is applied, and there are no voters yet.
         batch.insert(RAFT_ROW, None);

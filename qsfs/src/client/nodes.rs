@@ -50,7 +50,7 @@ pub(super) fn metad_plan(member: &Member, members: &[Member]) -> anyhow::Result<
     Ok(format!(
         "\nremove metadata node {name} from the cluster; {} voters remain, of which {} more may fail\n\
          THIS NODE HAD THE KEY OF THE CERTIFICATE AUTHORITY, and no fence takes that back: whoever has copied the key \
-         can make any certificate. If the node was stolen or broken into, move the volumes to a new cluster",
+         can make any certificate. If the node was stolen or broken into, run `qsfs certificate replace-authority`",
         left.voters,
         left.spare()
     ))

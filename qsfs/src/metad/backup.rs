@@ -5,7 +5,9 @@ use crate::output::{TextTable, print};
 use crate::recover::source::{LabelKeys, fetch_backup};
 use crate::units;
 use clap::{Args, Subcommand};
+use qsfs_admin::cluster_file::ADMIN;
 use qsfs_metad::backup::{self, BackupFacts};
+use qsfs_metad::internal::AuthorityReplacement;
 use qsfs_metad::label::ClusterLabel;
 use qsfs_metad::{RecoverOptions, Recovery, RestoreOptions, Restored};
 use qsfs_proto::context::Context;
@@ -137,7 +139,13 @@ async fn restore(arguments: RestoreArguments, cluster: Option<&Path>) -> anyhow:
             warn_of_new_address(&label, &arguments.node)?;
             Some(scratch)
         }
-        None => None,
+        None => {
+            arguments
+                .keys
+                .check_authority(&backup::setup_of(&file)?, cluster)
+                .await?;
+            None
+        }
     };
     let (facts, living) = qsfs_metad::look_at_backup(&file).await?;
     let living = match living.as_slice() {
@@ -157,7 +165,7 @@ async fn restore(arguments: RestoreArguments, cluster: Option<&Path>) -> anyhow:
     if !arguments.apply {
         return print("nothing was changed; run this again with --apply to carry it out\n");
     }
-    apply(file, &arguments.node, cluster).await
+    apply(file, &arguments.node, &arguments.keys, cluster).await
 }
 
 /// Warns if the new node has none of the former addresses, because agents and kits know only the addresses of the lost
@@ -190,11 +198,12 @@ pub(crate) fn warn_of_new_address(
 pub(crate) async fn apply(
     backup: PathBuf,
     node: &super::NodeArguments,
+    keys: &LabelKeys,
     cluster: Option<&Path>,
 ) -> anyhow::Result<()> {
     let data = node.data();
     let addresses = node.addresses(None);
-    let restored = qsfs_metad::restore(RestoreOptions {
+    let mut restored = qsfs_metad::restore(RestoreOptions {
         backup,
         name: node.name.clone(),
         location: node.location.clone(),
@@ -203,6 +212,17 @@ pub(crate) async fn apply(
         data: node.data(),
     })
     .await?;
+    if let Some(signatures) = keys.replace_authority {
+        let replacement = AuthorityReplacement::prepare(&data)?;
+        let signatures = signatures.unwrap_or(replacement.former.signatures);
+        let (new, tokens) = replacement.apply(signatures).await?;
+        restored.tokens = tokens;
+        let admin = qsfs_metad::authority(&data)?.issue(ADMIN.0, ADMIN.1)?;
+        restored.context = restored.context.with_identity(admin);
+        print(&format!(
+            "the cluster has the {new}; run `qsfs certificate follow` on every other machine\n"
+        ))?;
+    }
     begun(&restored, &data, cluster)
 }
 
@@ -264,8 +284,7 @@ fn begun(restored: &Restored, data: &Path, cluster: Option<&Path>) -> anyhow::Re
         file = data.join(super::CLUSTER_FILE);
     }
     restored.context.save(&file)?;
-    let mut text =
-        String::from("join tokens for the other metadata nodes, each valid for one use:\n");
+    let mut text = String::from("join tokens for the other nodes, each valid for one use:\n");
     for token in &restored.tokens {
         text.push_str(&format!("{} {token}\n", token.role()));
     }

@@ -4,16 +4,19 @@ use anyhow::{Context as _, bail};
 use clap::Args;
 use qsfs_admin::CommandError;
 use qsfs_metad::label::{ClusterLabel, key_of};
+use qsfs_metad::state::State;
+use qsfs_metad::state::kv::MemoryKv;
 use qsfs_proto::ErrorKind;
 use qsfs_proto::api::LABEL_FILE;
 use qsfs_proto::clock::format_utc;
 use qsfs_proto::context::Context;
+use qsfs_proto::internal::Signatures;
 use qsfs_shards::{ShardClients, agent_client};
 use qsfs_volume::kit::RecoveryKit;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// The options that give the keys for the label.
+/// The options that give the keys for the label, and say what becomes of the key of the authority.
 #[derive(Debug, Args)]
 pub(crate) struct LabelKeys {
     /// Recovery kits of the volumes
@@ -22,6 +25,9 @@ pub(crate) struct LabelKeys {
     /// A copy of ca-key.pem of a metadata node, if no kit may recover the cluster
     #[arg(long, value_name = "FILE")]
     authority_key: Option<PathBuf>,
+    /// Start under a new certificate authority, which every machine must follow [default: with the same signatures]
+    #[arg(long, value_name = "ecdsa|ml-dsa", require_equals = true)]
+    pub(crate) replace_authority: Option<Option<Signatures>>,
 }
 
 impl LabelKeys {
@@ -43,24 +49,37 @@ impl LabelKeys {
             .collect()
     }
 
+    /// Refuses metadata whose authority was replaced, unless it gets a new one.
+    pub(crate) async fn check_authority(
+        &self,
+        setup: &State<MemoryKv>,
+        cluster: Option<&Path>,
+    ) -> anyhow::Result<()> {
+        match self.replace_authority {
+            Some(_) => Ok(()),
+            None => super::former_authority::check(setup, &self.kits()?, cluster).await,
+        }
+    }
+
     /// Opens the label at `source`, asks the agents that it lists for their labels, and returns the newest label.
     pub(crate) async fn open(
         &self,
         source: &str,
         cluster: Option<&Path>,
     ) -> anyhow::Result<ClusterLabel> {
-        let mut keys: Vec<_> = self
-            .kits()?
+        let kits = self.kits()?;
+        let sealed = read_label(source.trim(), cluster).await?;
+        let salt = ClusterLabel::salt_of(&sealed);
+        let mut keys: Vec<_> = kits
             .iter()
             .flat_map(|kit| kit.key.generations())
-            .map(|key| key_of(&key.label_secret()))
+            .map(|key| key_of(&key.salted_label_secret(salt)))
             .collect();
         if let Some(path) = &self.authority_key {
             keys.push(key_of(&qsfs_proto::text::decode(
                 &fs::read(path).with_context(|| format!("reading {}", path.display()))?,
             )));
         }
-        let sealed = read_label(source.trim(), cluster).await?;
         let Some(mut label) = keys.iter().find_map(|key| ClusterLabel::open(&sealed, key)) else {
             let text = format!(
                 "the label of the cluster at {source} does not open; give the current recovery kit of a volume with \
@@ -72,6 +91,7 @@ impl LabelKeys {
         loop {
             let newest = label.newest(&label.backends()?).await?;
             if newest.time_ms == label.time_ms {
+                self.check_authority(&label.state(), cluster).await?;
                 return Ok(label);
             }
             label = newest;

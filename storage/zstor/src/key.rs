@@ -84,6 +84,18 @@ impl VolumeKey {
         blake3::Hash::from(blake3::derive_key(LABEL_SECRET_CONTEXT, self.expose())).to_string()
     }
 
+    /// [`Self::label_secret`] under a certificate authority with this salt. It begins with the salt, and tells
+    /// nothing about the secrets for other salts.
+    #[doc(hidden)]
+    pub fn salted_label_secret(&self, salt: Option<[u8; 32]>) -> String {
+        let Some(salt) = salt else {
+            return self.label_secret();
+        };
+        let mut hasher = blake3::Hasher::new_derive_key(LABEL_SECRET_CONTEXT);
+        hasher.update(self.expose()).update(&salt);
+        format!("{}{}", blake3::Hash::from(salt), hasher.finalize())
+    }
+
     /// Whether this key, whose id is `own`, is the key with the id `other` or a later rotation of it.
     pub fn includes(&self, own: KeyId, other: KeyId) -> bool {
         (0..=self.former.len()).any(|generation| {

@@ -122,7 +122,8 @@ pub(super) fn send_label_secret(context: &TransferContext, cancelled: &Cancellat
     let (context, epoch) = (context.clone(), context.epoch.get());
     let sending = async move {
         loop {
-            let secret = Secret(context.key.lock().label_secret());
+            let salt = context.cluster.label_salt();
+            let secret = Secret(context.key.lock().salted_label_secret(salt));
             let set = Mutation::SetLabelSecret {
                 volume: context.volume,
                 epoch,

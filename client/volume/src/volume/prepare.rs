@@ -150,7 +150,7 @@ struct LocalSetup<'a> {
     kit: RecoveryKit,
     context: Context,
     identity: LiveIdentity,
-    /// Whether the identity is that of the kit, because the cluster file is for another volume.
+    /// Whether the identity is that of the kit, because the cluster file cannot open the volume.
     uses_kit: bool,
     /// `client.toml`, unless the state directory is new.
     known: Option<ClientFile>,
@@ -341,7 +341,10 @@ impl<'a> LocalSetup<'a> {
     fn services(self) -> Services {
         let identity_store: Arc<dyn IdentityStore> = match &self.options.cluster_file {
             Some(file) if !self.uses_kit => Arc::new(ClusterFile(file.clone())),
-            _ => Arc::new(KitIdentityStore(self.dir.kit())),
+            _ => Arc::new(KitIdentityStore::new(
+                self.dir.kit(),
+                self.options.kit.clone(),
+            )),
         };
         let signer = Arc::new(self.metad.clone());
         Services {
@@ -350,6 +353,7 @@ impl<'a> LocalSetup<'a> {
             reporter: MountReporter {
                 metad: self.metad,
                 kit: self.kit.identity.client_name().unwrap_or_default(),
+                kit_authority: self.kit.identity.authority(),
             },
         }
     }

@@ -5,6 +5,7 @@ use crate::session::Session;
 use qsfs_metrics::gauges;
 use qsfs_proto::api::{OperationTotal, ProcessReport};
 use qsfs_proto::client::MetadClient;
+use qsfs_proto::internal::AuthorityFacts;
 use qsfs_proto::process::{self, REPORT_INTERVAL};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -17,6 +18,7 @@ pub(super) struct MountReporter {
     pub(super) metad: MetadClient,
     /// Name of the certificate in the recovery kit.
     pub(super) kit: String,
+    pub(super) kit_authority: AuthorityFacts,
 }
 
 impl MountReporter {
@@ -55,6 +57,10 @@ impl MountReporter {
                 operations: operations().into_iter().chain(snapshots).collect(),
                 ..process::report()
             };
+            // A certificate of another authority opens nothing, so it need not be listed or fenced.
+            if self.metad.authority() != Some(self.kit_authority) {
+                report.kit.clear();
+            }
             // metad recognises the leader by the name under which it holds the lease.
             if report.shared.is_some() {
                 report.host = crate::lease::host_name();

@@ -163,7 +163,9 @@ fn update_field(secret: &mut Secret, field: &str, file: &Path) -> anyhow::Result
             old.cluster() == new.cluster(),
             "it belongs to another cluster"
         );
-        if !is_due(&old, new.endpoints())? {
+        if !is_due(&old, new.endpoints())?
+            && !new.identity().has_newer_authority_than(old.identity())
+        {
             return Ok(false);
         }
         new.save(file)?;

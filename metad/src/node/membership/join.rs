@@ -54,6 +54,7 @@ pub(crate) async fn join(service: &Service, request: JoinRequest) -> Result<Join
                 let text = "it was used already, by a metad that was removed; a token is valid for one process";
                 return Err(MetadError::Token(text.into()).into());
             }
+            check_has_no_log(service, &admission.name)?;
             let id = admit(service, &request, admission).await?;
             (sign(&id.to_string())?, Some(id))
         }
@@ -155,6 +156,25 @@ fn check_vacant(
              first"
         );
         return Err(MetadError::Exists(text).into());
+    }
+    Ok(())
+}
+
+/// A node whose change of the authority was interrupted may ask for its former id again, but only until it has got a
+/// part of the log. A node with an empty log must not take its place then.
+fn check_has_no_log(service: &Service, name: &NodeName) -> Result<(), CallError> {
+    let Some(MetadId(id)) = service.read(|state| state.former_members())?.remove(name) else {
+        return Ok(());
+    };
+    let metrics = service.consensus().raft().metrics().borrow().clone();
+    let matched = metrics.replication.and_then(|progress| *progress.get(&id)?);
+    if matched.is_some()
+        || metrics
+            .membership_config
+            .voter_ids()
+            .any(|voter| voter == id)
+    {
+        return Err(MetadError::Exists(format!("a metad named {name}")).into());
     }
     Ok(())
 }

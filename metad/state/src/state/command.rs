@@ -25,7 +25,8 @@ pub use crate::compat::command::*;
 /// paused and limited, writers can replace records and push to the last backend, and clients report stranded data.
 /// Level 8: volumes retain states, changes are audited, tokens can be for one volume, and writers prove their key.
 /// Level 9: absences can be announced. Level 10: log time can be set back.
-pub const FEATURE_LEVEL: u32 = 10;
+/// Level 11: the authority can be replaced, and volumes have access rules and storage limits.
+pub const FEATURE_LEVEL: u32 = 11;
 
 /// A command with its time and its request, as proposed to the log.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

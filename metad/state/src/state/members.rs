@@ -4,7 +4,7 @@ use super::command::{Admission, MemberRow, Reply};
 use super::kv::{Kv, KvError, RowKey};
 use super::row::{Key, Table};
 use super::settings::Counters;
-use super::{ApplyCommandError, State, tokens};
+use super::{ApplyCommandError, State, authority, tokens};
 use qsfs_types::api::{Applied, MetadError, Role};
 use qsfs_zstor::id::{Epoch, MetadId};
 
@@ -14,7 +14,7 @@ pub const ID_GAP: u64 = 1_000_000;
 /// of day, which is far higher; this matters only if the clock stood still or was set back.
 const EPOCH_GAP: u64 = 1_000;
 
-fn key(id: MetadId) -> RowKey {
+pub(super) fn key(id: MetadId) -> RowKey {
     Key::of(Table::Member).number(id.0).done()
 }
 
@@ -32,8 +32,11 @@ pub(super) fn admit<K: Kv>(
     let again = tokens::consume(state, &admission.hash, Role::Metad, &admission.csr, now_ms)?;
     let members = state.members()?;
     let namesake = members.iter().find(|member| member.name == admission.name);
+    let former_id = state.former_members()?.remove(&admission.name);
     match namesake {
-        Some(member) if again && member.address == admission.address => {
+        Some(member)
+            if (again || former_id == Some(member.id)) && member.address == admission.address =>
+        {
             return Ok(Reply::Admitted(member.id));
         }
         Some(member) => {
@@ -47,7 +50,7 @@ pub(super) fn admit<K: Kv>(
         return Err(MetadError::Exists(text).into());
     }
     let mut counters = state.counters()?;
-    let id = MetadId(counters.metad);
+    let id = former_id.unwrap_or(MetadId(counters.metad));
     counters.metad += 1;
     state.put_counters(&counters);
     put(
@@ -69,6 +72,7 @@ pub(super) fn remove<K: Kv>(state: &mut State<K>, id: MetadId) -> Result<Reply, 
     };
     member.removed = true;
     put(state, &member);
+    authority::retire_ids(state, |former| former == id)?;
     Ok(Reply::Applied(Applied::Done))
 }
 
@@ -108,6 +112,7 @@ impl<K: Kv> State<K> {
         drawn: u32,
         member: impl FnOnce(MetadId) -> MemberRow,
     ) -> Result<(), KvError> {
+        authority::retire_ids(self, |_| true)?;
         for mut old in self.members()? {
             old.removed = true;
             put(self, &old);

@@ -43,6 +43,11 @@ pub(super) fn change<K: Kv>(
     match mutation {
         Mutation::SetLabelSecret { epoch, secret, .. } if secret.0.len() <= TEXT_BYTES_MAX => {
             state.volume_for_writer(id, *epoch)?;
+            if !super::authority::is_current_secret(state, secret)? {
+                let text =
+                    "the secret is that of a former certificate authority; upgrade the client";
+                return Err(MetadError::Invalid(text.into()).into());
+            }
             row.secret = Some(secret.clone());
         }
         Mutation::SetKitRecovery { allowed, .. } => row.kit_refused = !allowed,
@@ -62,6 +67,18 @@ pub(super) fn change<K: Kv>(
     }
     state.put_row(key(id), &row);
     Ok(Applied::Done)
+}
+
+pub(super) fn forget_secret<K: Kv>(state: &mut State<K>, id: VolumeId) -> Result<(), KvError> {
+    let row = state.volume_recovery(id)?;
+    state.put_row(
+        key(id),
+        &VolumeRecovery {
+            secret: None,
+            ..row
+        },
+    );
+    Ok(())
 }
 
 pub(super) fn correct<K: Kv>(

@@ -59,6 +59,30 @@ pub(super) fn change<K: Kv>(
     Ok(Applied::Done)
 }
 
+/// Announces the absence of every location, unless a longer one is announced already.
+pub(super) fn await_all_locations<K: Kv>(
+    state: &mut State<K>,
+    for_ms: u64,
+    now_ms: u64,
+) -> Result<(), KvError> {
+    let until_ms = now_ms.saturating_add(for_ms);
+    let mut absences = state.absences()?;
+    absences.retain(|old| old.node.is_some() || old.until_ms > until_ms);
+    for backend in state.backends()? {
+        let is_announced = |old: &Absence| old.node.is_none() && old.covers(&backend);
+        if !absences.iter().any(is_announced) {
+            absences.push(Absence {
+                location: backend.location,
+                node: None,
+                since_ms: now_ms,
+                until_ms,
+            });
+        }
+    }
+    state.put_row(absences_key(), &absences);
+    Ok(())
+}
+
 fn set_absence<K: Kv>(
     state: &mut State<K>,
     (location, node): (&LocationName, &Option<NodeName>),

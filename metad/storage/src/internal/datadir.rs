@@ -12,8 +12,8 @@
 //!   was lost or only the small files were restored, and the node has forgotten its votes.
 //! - `peers`: last known addresses of the other metads.
 //! - `usage-history`: how much the cluster has stored on each of the last days, for the forecast in the status.
-//! - `renewing`: log and state are damaged and must not be opened again (`node/membership/rejoin.rs`), or a recovery is
-//!   in progress.
+//! - `renewing`: log and state are damaged and must not be opened again (`node/membership/rejoin.rs`), or a recovery or
+//!   a change of the certificate authority is in progress.
 //! - `damaged/`: the files set aside by the newest renewal.
 //! - `recovered.backup`: the data of the only survivor while its directory is rebuilt (`disaster_recovery.rs`).
 
@@ -382,9 +382,22 @@ impl DataDir {
         self.begin_renewal(RECOVERING)
     }
 
+    /// Whether the renewal in progress was begun with this reason.
+    #[doc(hidden)]
+    pub fn is_renewing_for(&self, reason: &str) -> bool {
+        fs::read_to_string(self.path.join(RENEWING_FILE)).is_ok_and(|why| why == reason)
+    }
+
+    /// Stores the key of a new certificate authority. Until the node has a certificate of that authority, it cannot be
+    /// loaded.
+    #[doc(hidden)]
+    pub fn save_authority_key(&self, key: &Secret) -> Result<(), NodeError> {
+        self.write_private(CA_KEY_FILE, key.0.as_bytes())
+    }
+
     /// Whether a recovery was started and not finished.
     pub fn is_recovering(&self) -> bool {
-        fs::read_to_string(self.path.join(RENEWING_FILE)).is_ok_and(|why| why == RECOVERING)
+        self.is_renewing_for(RECOVERING)
     }
 
     /// Backup of the survivor's data during a recovery. If the file exists it is complete.

@@ -375,6 +375,6 @@ findings! {
         section: Metadata,
         meaning: "The cluster's certificate authority, valid for twenty years, expires within two years (critical: \
             half a year). No process can connect after that.",
-        advice: "No command replaces the authority. Create a new cluster, and copy every volume to it.",
+        advice: "Make a new one with `qsfs certificate replace-authority`, and let every machine follow.",
     }
 }
