@@ -6,7 +6,7 @@
 use crate::api::{Role, Secret};
 use crate::clock;
 use crate::identity::{
-    Identity, IdentityError, KeyRequest, PEM_BYTES_MAX, PeerIdentity, Validity,
+    Identity, IdentityError, IdentityPem, KeyRequest, PEM_BYTES_MAX, PeerIdentity, Validity,
     certificate_from_pem,
 };
 use crate::internal::authority::REPLACEMENT_UNIT;
@@ -219,6 +219,24 @@ impl CertificateAuthority {
         let request = KeyRequest::with(self.facts.signatures)?;
         let certificate = self.sign(request.csr_pem(), role, subject, life)?;
         Ok(request.finish(certificate, self.certificate_pem.clone())?)
+    }
+}
+
+impl Identity {
+    /// Makes the identity of a recovery kit that has no certificate. It signs itself and has always been expired, so
+    /// every other identity is preferred to it.
+    #[doc(hidden)]
+    pub fn placeholder(peer: &PeerIdentity) -> Result<Self, CaError> {
+        let key = KeyPair::generate()?;
+        let mut params = CertificateParams::default();
+        params.subject_alt_names = vec![SanType::URI(peer.to_string().try_into()?)];
+        set_validity(&mut params, Validity::for_life(0, 0));
+        let certificate = params.self_signed(&key)?.pem();
+        Ok(Self::from_pem(IdentityPem {
+            ca: certificate.clone(),
+            certificate,
+            key: Secret(key.serialize_pem()),
+        })?)
     }
 }
 

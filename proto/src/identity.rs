@@ -402,16 +402,24 @@ impl Identity {
         &self.peer.subject
     }
 
+    /// Whether this is a [`Self::placeholder`].
+    #[doc(hidden)]
+    pub fn is_placeholder(&self) -> bool {
+        self.pem.certificate == self.pem.ca
+    }
+
     /// The authority that has signed the certificate.
     #[doc(hidden)]
     pub const fn authority(&self) -> AuthorityFacts {
         self.authority
     }
 
-    /// Whether the authority of this certificate has replaced that of `other`.
+    /// Whether the authority of this certificate has replaced that of `other`, or `other` has none.
     #[doc(hidden)]
     pub fn has_newer_authority_than(&self, other: &Self) -> bool {
-        self.cluster() == other.cluster() && self.authority.is_newer_than(&other.authority)
+        let is_first = other.is_placeholder() && !self.is_placeholder();
+        self.cluster() == other.cluster()
+            && (is_first || self.authority.is_newer_than(&other.authority))
     }
 
     /// Whether this is a newer certificate of the same identity.
@@ -445,6 +453,10 @@ impl Identity {
 
     /// Fails if the certificate has expired. `advice` tells the operator what to do then.
     pub fn check_not_ended(&self, now_ms: u64, advice: &str) -> Result<(), IdentityError> {
+        if self.is_placeholder() {
+            let reason = format!("a paper kit has none; {advice}");
+            return Err(IdentityError::malformed("the certificate", reason));
+        }
         let ends_ms = self.validity()?.ends_ms;
         if now_ms < ends_ms {
             return Ok(());

@@ -24,6 +24,12 @@ pub(crate) enum KeyCommand {
     Rotate(rotate::RotateArguments),
     /// Rewrite all data of a volume that still has a former key
     Reencrypt(crate::volume_access::VolumeAccess),
+    /// Print a recovery kit without its certificate, which is short enough to keep on paper and to type in again
+    PrintKit {
+        /// Recovery kit to print
+        #[arg(long, value_name = "FILE")]
+        kit: PathBuf,
+    },
     /// Split a recovery kit into parts, a chosen number of which restore it
     Split(split::SplitArguments),
     /// Restore a recovery kit from its parts
@@ -45,6 +51,9 @@ pub(crate) enum KeyCommand {
         /// Give the kit a certificate of its own that may only read the volume; needs an admin
         #[arg(long)]
         read_only: bool,
+        /// Take the key from this kit, such as a paper kit or one of a former authority
+        #[arg(long, value_name = "FILE")]
+        from: Option<PathBuf>,
     },
     /// Choose whether every writer of a volume must prove that it has the key; older clients cannot
     RequireProof {
@@ -61,6 +70,7 @@ pub(crate) async fn run(command: &KeyCommand, cluster: Option<&Path>) -> anyhow:
     match command {
         KeyCommand::Rotate(arguments) => rotate::run(arguments, cluster).await,
         KeyCommand::Reencrypt(volume) => rotate::reencrypt(volume, cluster).await,
+        KeyCommand::PrintKit { kit } => print_kit(kit),
         KeyCommand::Split(arguments) => split::split(arguments),
         KeyCommand::Combine(arguments) => split::combine(arguments),
         KeyCommand::VerifyKit { kit } => verify(kit, cluster).await,
@@ -68,7 +78,8 @@ pub(crate) async fn run(command: &KeyCommand, cluster: Option<&Path>) -> anyhow:
             volume,
             kit,
             read_only,
-        } => export(volume, kit, *read_only, cluster).await,
+            from,
+        } => export(volume, from.as_deref(), kit, *read_only, cluster).await,
         KeyCommand::RequireProof { volume, required } => {
             require_proof(volume, *required, cluster).await
         }
@@ -86,15 +97,35 @@ fn check_new(path: &Path, option: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
+fn print_kit(path: &Path) -> anyhow::Result<()> {
+    let kit = RecoveryKit::load(path)?;
+    if kit.identity.peer().is_read_only() {
+        bail!(
+            "{} is read-only because of its certificate, which a paper kit lacks; print the recovery kit",
+            path.display()
+        );
+    }
+    print(&kit.to_paper())
+}
+
 async fn export(
     volume: &VolumeName,
+    from: Option<&Path>,
     path: &Path,
     read_only: bool,
     cluster: Option<&Path>,
 ) -> anyhow::Result<()> {
     check_new(path, "--kit")?;
     let connection = ClusterConnection::open(cluster)?;
-    let mut kit = saved_kit(&connection, volume).await?;
+    let mut kit = match from {
+        Some(from) => {
+            let kit = RecoveryKit::load(from)?;
+            kit.verify(&connection.volume(volume).await?)
+                .map_err(|error| CommandError::new(error.kind(), error.to_string()))?;
+            kit
+        }
+        None => saved_kit(&connection, volume).await?,
+    };
     if read_only {
         kit = read_only::narrow(&connection, kit).await?;
     } else if kit.identity.authority() != connection.context().identity().authority() {
@@ -181,7 +212,7 @@ async fn verify(path: &Path, cluster: Option<&Path>) -> anyhow::Result<()> {
         .is_some_and(|(_, file)| file.identity().has_newer_authority_than(&kit.identity));
     let context = if ended || is_replaced {
         let connection = ClusterConnection::open(cluster).context(
-            "the certificate in the kit has expired, and there is no cluster file to connect with",
+            "the certificate in the kit has expired or is missing, and there is no cluster file to connect with",
         )?;
         endpoints::with_known(connection.context().clone(), Some(&kit))
     } else {
@@ -211,7 +242,9 @@ async fn verify(path: &Path, cluster: Option<&Path>) -> anyhow::Result<()> {
         );
         return Err(CommandError::new(ErrorKind::FindingsRemain, text).into());
     }
-    let note = if ended {
+    let note = if kit.identity.is_placeholder() {
+        "; it is a paper kit, so a mount also needs a cluster file"
+    } else if ended {
         "; its certificate has expired: run `qsfs client join` before you mount with it"
     } else if is_replaced {
         "; its certificate is of a former authority: mount it with a cluster file, or run `qsfs key export-kit`"

@@ -8,14 +8,14 @@ mod rotation;
 mod text;
 
 use qsfs_proto::ErrorKind;
-use qsfs_proto::api::{Secret, Volume};
+use qsfs_proto::api::{Role, Secret, Volume};
 use qsfs_proto::context::Context;
-use qsfs_proto::identity::{Identity, IdentityError, IdentityPem, write_private};
+use qsfs_proto::identity::{Identity, IdentityError, IdentityPem, PeerIdentity, write_private};
 use qsfs_zstor::id::{ClusterId, KeyId, VolumeId, VolumeName};
 use qsfs_zstor::key::VolumeKey;
 use std::fmt;
 use std::path::{Path, PathBuf};
-use text::{Fields, ROTATED_KIT_VERSION, TextError};
+use text::{Fields, PAPER_KIT_VERSION, ROTATED_KIT_VERSION, TextError};
 use zeroize::Zeroizing;
 
 /// Version of the format that is written.
@@ -138,7 +138,7 @@ impl RecoveryKit {
         for key in self.key.generations().take(former) {
             former_keys.push_str(&hex(key.expose()));
         }
-        Fields {
+        let fields = Fields {
             version: if former == 0 {
                 KIT_VERSION
             } else {
@@ -152,7 +152,18 @@ impl RecoveryKit {
             cluster: self.cluster.to_string(),
             endpoints: self.endpoints.clone(),
             identity: self.identity.to_pem(),
+        };
+        if self.identity.is_placeholder() {
+            fields.for_paper()
+        } else {
+            fields
         }
+    }
+
+    /// Returns the text of a paper kit, which has the keys but no certificate.
+    #[doc(hidden)]
+    pub fn to_paper(&self) -> Zeroizing<String> {
+        self.fields().for_paper().to_text()
     }
 
     /// Parses the text of a kit. `path` is only used in error messages.
@@ -196,7 +207,7 @@ impl RecoveryKit {
         };
         let (mut fields, damaged) =
             text::read(bytes).map_err(|error| malformed(error.to_string()))?;
-        if !(KIT_VERSION..=ROTATED_KIT_VERSION).contains(&fields.version) {
+        if !(KIT_VERSION..=PAPER_KIT_VERSION).contains(&fields.version) {
             return Err(malformed(
                 TextError::UnknownVersion(fields.version).to_string(),
             ));
@@ -218,16 +229,26 @@ impl RecoveryKit {
             key: Secret(std::mem::take(&mut fields.identity.key.0)),
             ca: std::mem::take(&mut fields.identity.ca),
         };
-        let identity = Identity::from_pem(pem).map_err(|reason| KitError::Identity {
-            path: path.to_owned(),
-            reason,
-        })?;
+        let cluster = fields.cluster.parse().map_err(id)?;
+        let identity = if fields.version == PAPER_KIT_VERSION {
+            let peer = PeerIdentity {
+                cluster,
+                role: Role::Client,
+                subject: fields.volume_id.clone(),
+            };
+            Identity::placeholder(&peer).map_err(|error| malformed(error.to_string()))?
+        } else {
+            Identity::from_pem(pem).map_err(|reason| KitError::Identity {
+                path: path.to_owned(),
+                reason,
+            })?
+        };
         let kit = Self {
             volume: fields.volume.parse().map_err(id)?,
             volume_id: fields.volume_id.parse().map_err(id)?,
             key_id: fields.key_id.parse().map_err(id)?,
             key,
-            cluster: fields.cluster.parse().map_err(id)?,
+            cluster,
             endpoints: std::mem::take(&mut fields.endpoints),
             identity,
         };
@@ -316,6 +337,20 @@ mod tests {
             endpoints: vec!["127.0.0.1:7400".to_owned()],
             identity: ca.issue(Role::Client, "*").unwrap(),
         }
+    }
+
+    #[test]
+    fn a_paper_kit_is_read_as_people_type_it() {
+        let kit = kit().rotated();
+        let paper = kit.to_paper();
+        let key = hex(kit.key.expose());
+        let typo = format!("{}{}", &key[..63], if key.ends_with('0') { 1 } else { 0 });
+        let typed = paper[paper.find("version").unwrap()..]
+            .replace(&*key, &typo.to_uppercase())
+            .replace('\n', "\r\n");
+        let read = RecoveryKit::parse(&typed, Path::new("typed")).unwrap();
+        assert!(read.identity.is_placeholder() && read.has_key_of(&kit));
+        assert_eq!(read.to_text(), paper);
     }
 
     #[test]
@@ -442,7 +477,7 @@ mod tests {
             .replacen("# dmVy", "# dmVz", 1);
         assert!(refused(&both).contains("checksum"));
         let mut newer = kit.fields();
-        newer.version = ROTATED_KIT_VERSION + 1;
+        newer.version = PAPER_KIT_VERSION + 1;
         assert!(refused(&newer.to_text()).contains("newer qsfs"));
     }
 

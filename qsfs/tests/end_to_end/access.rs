@@ -173,4 +173,6 @@ fn golden_parts_restore_a_golden_kit_with_a_rotated_key() {
     .map(|path| RecoveryKit::load(&path).unwrap());
     assert_eq!(joined.to_text(), rotated.to_text());
     assert!(rotated.has_key_of(&former) && !former.has_key_of(&rotated));
+    let paper = RecoveryKit::load(&golden.join("paper.kit")).unwrap();
+    assert_eq!(paper.to_text(), rotated.to_paper());
 }

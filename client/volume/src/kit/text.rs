@@ -20,6 +20,8 @@ use zeroize::{Zeroize, Zeroizing};
 pub(super) const KIT_VERSION: u32 = 1;
 /// Version of a kit that also has former keys.
 pub(super) const ROTATED_KIT_VERSION: u32 = 2;
+/// Version of a kit without a certificate, which is short enough to type.
+pub(super) const PAPER_KIT_VERSION: u32 = 3;
 
 // The checksum covers these texts. Changing a word would make all edited kits unreadable.
 const HEADING: &str = "# QSFS recovery kit. Whoever has this file can read the volume; without it, nobody can.\n\
@@ -50,7 +52,12 @@ pub(super) struct Fields {
     pub(super) former_keys: String,
     pub(super) cluster: String,
     pub(super) endpoints: Vec<String>,
+    #[serde(skip_serializing_if = "is_absent")]
     pub(super) identity: IdentityPem,
+}
+
+fn is_absent(identity: &IdentityPem) -> bool {
+    identity.certificate.is_empty()
 }
 
 impl Drop for Fields {
@@ -111,7 +118,7 @@ pub(super) fn read(bytes: &[u8]) -> Result<(Fields, Vec<&'static str>), TextErro
         let damaged = fields.differences(&copy);
         return Ok((copy, damaged));
     }
-    if fields.version > ROTATED_KIT_VERSION {
+    if fields.version > PAPER_KIT_VERSION {
         return Err(TextError::UnknownVersion(fields.version));
     }
     let stated = stated.ok_or(TextError::NoChecksum)?;
@@ -170,6 +177,12 @@ impl Fields {
                 ca: pem("ca"),
             },
         }
+    }
+
+    pub(super) fn for_paper(mut self) -> Self {
+        self.version = PAPER_KIT_VERSION;
+        self.identity.certificate.clear();
+        self
     }
 
     /// Returns the fields and their checksum as text, without the second copy. This is the format of version 1bb4389.
@@ -241,7 +254,9 @@ impl Fields {
 
     fn missing(&self) -> Vec<&'static str> {
         let missing = self.parts().into_iter().filter(|part| part.1.is_empty());
-        missing.map(|part| part.0).collect()
+        let is_needed =
+            |name: &&str| self.version != PAPER_KIT_VERSION || !name.starts_with("identity.");
+        missing.map(|part| part.0).filter(is_needed).collect()
     }
 
     fn differences(&self, right: &Self) -> Vec<&'static str> {
