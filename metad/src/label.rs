@@ -41,7 +41,7 @@ const PLACE: MessagePlace = MessagePlace {
 const CERTIFICATE_LIFE: Duration = Duration::from_secs(30 * 24 * 3_600);
 /// The tables that a label contains. They are still needed after a recovery, and cannot be derived from the encoding
 /// records.
-const TABLES: [Table; 13] = [
+const TABLES: [Table; 15] = [
     Table::Agent,
     Table::AgentName,
     Table::Backend,
@@ -55,6 +55,8 @@ const TABLES: [Table; 13] = [
     Table::Tail,
     Table::Recovery,
     Table::KeyProof,
+    Table::AccessRule,
+    Table::StorageLimit,
 ];
 
 /// Why a label or a stored backup cannot be written or read.
@@ -327,6 +329,9 @@ impl ClusterLabel {
         for volume in state.volumes()? {
             let head = heads.get(&volume.id).copied().unwrap_or_default();
             state.put_volume(&Volume { head, ..volume });
+        }
+        for volume in state.kept_volumes()? {
+            state.forget_counted_records(volume.id)?;
         }
         kv.commit(state.into_changes().0);
         for page in records.chunks(PAGE_ROWS) {

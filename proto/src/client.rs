@@ -13,6 +13,7 @@ mod connection;
 mod request_ids;
 mod retention;
 mod retry;
+mod volume_rules;
 mod watch;
 
 pub use watch::WatchStream;

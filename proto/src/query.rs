@@ -6,6 +6,7 @@ use crate::api::{
     PlacementAnswer, ProcessReport, RemovedVolumes, RetainedState, Retention, Secret, TokenInfo,
     Volume, VolumeTail,
 };
+use crate::internal::VolumeStorage;
 use crate::status::Status;
 use qsfs_zstor::id::{BackendId, DatafileId, MetadId, Stream, VolumeId, VolumeName};
 use qsfs_zstor::record::EncodingRecord;
@@ -91,6 +92,14 @@ pub enum Query {
         csr_pem: String,
         volume: VolumeId,
     },
+    AccessRules {
+        volume: VolumeId,
+        names: Vec<[u8; 16]>,
+    },
+    /// Without a volume, asks for the limits of all volumes.
+    StorageLimits {
+        volume: Option<VolumeId>,
+    },
 }
 
 impl Query {
@@ -132,6 +141,8 @@ impl Query {
             Self::LeaseHolder(_) => "lease_holder",
             Self::HasRetention => "has_retention",
             Self::IssueReadOnlyCertificate { .. } => "issue_read_only_certificate",
+            Self::AccessRules { .. } => "access_rules",
+            Self::StorageLimits { .. } => "storage_limits",
         }
     }
 }
@@ -168,4 +179,6 @@ pub enum Answer {
     /// A listing has found no record up to this datafile, and the caller must continue after it.
     Skipped(DatafileId),
     Done,
+    AccessRules(Vec<Secret>),
+    StorageLimits(Vec<VolumeStorage>),
 }

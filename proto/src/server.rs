@@ -13,6 +13,7 @@ mod limits;
 mod retention;
 mod watch;
 
+use crate::internal::VolumeStorage;
 use accept::{AcceptedConnection, ConnectedPeer, authenticated, incoming};
 pub use authorization::may_access_volume;
 use grpc::{GrpcService, call_span, check_member, check_metad, check_version};
@@ -298,6 +299,22 @@ pub trait MetadService: Send + Sync + 'static {
     /// epoch. The time is 0 if that never happened, and `None` if this node does not know it yet. Clients use the time
     /// to recognize and ignore nodes from before a restore that were started again.
     fn began_anew(&self) -> Option<u64>;
+
+    /// Reads these access rules of a volume. A rule that was not set is empty.
+    #[doc(hidden)]
+    fn access_rules(
+        &self,
+        _volume: VolumeId,
+        _names: &[[u8; 16]],
+    ) -> Result<Vec<Secret>, CallError> {
+        Err(MetadError::Invalid("this service has no access rules".into()).into())
+    }
+
+    /// Reads the storage limit of one volume, or of all volumes.
+    #[doc(hidden)]
+    fn storage_limits(&self, _volume: Option<VolumeId>) -> Result<Vec<VolumeStorage>, CallError> {
+        Err(MetadError::Invalid("this service has no storage limits".into()).into())
+    }
 
     /// Returns the time of day on which a majority of the nodes agrees, in ms since the epoch, if this node knows it.
     fn agreed_time_ms(&self) -> Option<u64> {

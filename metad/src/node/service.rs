@@ -31,10 +31,12 @@ use certificates::CertificateExpiries;
 use qsfs_proto::api::{
     Agent, AgentOrder, AgentReport, Applied, Backend, BackendFacts, ClusterSettings, Freshness,
     Intent, JoinGrant, JoinRequest, Member, MetadError, Mutation, PlacementAnswer, RemovedVolumes,
-    Role, TokenInfo, Verdict, Volume, VolumeTail,
+    Role, Secret, TokenInfo, Verdict, Volume, VolumeTail,
 };
 use qsfs_proto::ca::CertificateAuthority;
+use qsfs_proto::client::PAGE_MAX;
 use qsfs_proto::identity::PeerIdentity;
+use qsfs_proto::internal::VolumeStorage;
 use qsfs_proto::server::{
     CallError, Consistency, Directory, MetadService, RecordPage, RequestId, RetentionService, Watch,
 };
@@ -430,6 +432,27 @@ impl MetadService for Service {
         // A node that has just joined has no state yet. A read error stops the node elsewhere.
         let known = self.read(|state| Ok(state.cluster()?.zip(Some(state.restarted_at_s()?))));
         known.ok().flatten().map(|(_, began_s)| began_s)
+    }
+
+    fn access_rules(&self, volume: VolumeId, names: &[[u8; 16]]) -> Result<Vec<Secret>, CallError> {
+        let names = names.iter().take(PAGE_MAX as usize);
+        self.read(|state| names.map(|name| state.access_rule(volume, name)).collect())
+    }
+
+    fn storage_limits(&self, volume: Option<VolumeId>) -> Result<Vec<VolumeStorage>, CallError> {
+        self.read(|state| {
+            let ids = match volume {
+                Some(id) => vec![id],
+                None => state
+                    .kept_volumes()?
+                    .iter()
+                    .map(|volume| volume.id)
+                    .collect(),
+            };
+            ids.into_iter()
+                .filter_map(|id| state.volume_storage(id).transpose())
+                .collect()
+        })
     }
 
     fn agreed_time_ms(&self) -> Option<u64> {

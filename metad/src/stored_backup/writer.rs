@@ -7,6 +7,7 @@ use crate::label::{ClusterLabel, LabelError, StoredBackup, one_per_agent, other}
 use crate::node::planning::leader_memory::LeaderMemory;
 use crate::state::State;
 use crate::state::kv::{Kv, KvError};
+use crate::state::row::Table;
 use crate::state_machine::StateMachine;
 use futures::future::join_all;
 use qsfs_link::Class;
@@ -76,12 +77,13 @@ fn setup<K: Kv>(state: &State<K>) -> Result<blake3::Hash, KvError> {
     for mut volume in state.kept_volumes()? {
         (volume.lease, volume.head) = Default::default();
         let recovery = state.volume_recovery(volume.id)?;
-        // Agents learn from a new label that they must ask whether the cluster has retention.
+        // Agents learn from a new label that they must ask for retention and storage limits.
         let retention = state.retention(volume.id)?;
         volumes.push((
             (retention.retain_ms, retention.shortening),
             state.requires_key_proof(volume.id)?,
             state.key_verifier(&volume)?,
+            state.storage_limit_bytes(volume.id)?,
             recovery.drills.every_ms,
             recovery.label_secret(),
             state.tail(volume.id)?.fsync,
@@ -95,6 +97,7 @@ fn setup<K: Kv>(state: &State<K>) -> Result<blake3::Hash, KvError> {
         state.members()?,
         state.settings()?,
         state.fenced_clients()?,
+        state.rows::<Secret>(&[Table::AccessRule as u8])?,
     );
     Ok(blake3::hash(&crate::state::row::encode(&all)))
 }

@@ -16,6 +16,7 @@
 //! [`clients`], [`members`], [`tombstones`], [`sessions`] (so that retries are applied once), [`settings`] (with the
 //! cluster's identity, id counters and log time), [`retention`] (earlier states of volumes), [`audit`].
 
+mod access_rules;
 pub mod audit;
 pub(crate) mod authority;
 pub mod backends;
@@ -36,6 +37,7 @@ pub mod retention;
 pub mod row;
 pub mod sessions;
 pub mod settings;
+mod storage_limits;
 pub mod stranded;
 mod tails;
 mod time_correction;
@@ -401,7 +403,11 @@ fn mutate<K: Kv>(
             epoch,
             records,
             head,
-        } => records::commit(state, (*volume, *epoch), records, head.as_ref(), now_ms),
+        } => {
+            let applied =
+                records::commit(state, (*volume, *epoch), records, head.as_ref(), now_ms)?;
+            storage_limits::check_records(state, *volume).map(|()| applied)
+        }
         Mutation::ReleaseDatafiles {
             volume,
             epoch,
@@ -474,7 +480,8 @@ fn mutate<K: Kv>(
         }
         Mutation::FenceClients { names } => clients::fence(state, names),
         Mutation::ReplaceRecord { epoch, record } => {
-            records::replace_record(state, *epoch, record, now_ms)
+            let applied = records::replace_record(state, *epoch, record, now_ms)?;
+            storage_limits::check_records(state, record.volume).map(|()| applied)
         }
         Mutation::SetStranded {
             volume,
@@ -499,6 +506,16 @@ fn mutate<K: Kv>(
         Mutation::SetKeyVerifier { volume, .. } | Mutation::RequireKeyProof { volume, .. } => {
             key_proofs::change(state, *volume, mutation)
         }
+        Mutation::SetAccessRule {
+            volume,
+            name,
+            value,
+        } => access_rules::set(state, *volume, name, value),
+        Mutation::SetStorageLimit {
+            volume,
+            limit_bytes,
+        } => storage_limits::set(state, *volume, *limit_bytes),
+        Mutation::ClaimStorage(claim) => storage_limits::claim(state, claim, now_ms),
         Mutation::AcquireLeaseWithProof { .. } => {
             Err(MetadError::Invalid("the proof of a key must not be logged".into()).into())
         }

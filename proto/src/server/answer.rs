@@ -121,6 +121,12 @@ impl GrpcService {
                 Answer::LeaseHolder(self.retention()?.lease_holder(volume)?)
             }
             Query::HasRetention => Answer::HasRetention(self.retention()?.has_retention()?),
+            Query::AccessRules { volume, names } => {
+                Answer::AccessRules(service.access_rules(volume, &names)?)
+            }
+            Query::StorageLimits { volume } => {
+                Answer::StorageLimits(service.storage_limits(volume)?)
+            }
             Query::Backends => {
                 let mut backends = service.backends(peer).await?;
                 for backend in &mut backends {

@@ -111,6 +111,7 @@ pub(super) fn permit_mutation(
         | Mutation::RollBack { .. }
         | Mutation::CreateVolumeToken { .. }
         | Mutation::RequireKeyProof { .. }
+        | Mutation::SetStorageLimit { .. }
         | Mutation::SetVolumeGrace { .. } => Allowed::Admin,
         Mutation::AcquireLease { volume, .. }
         | Mutation::AcquireLeaseWithProof { volume, .. }
@@ -124,6 +125,7 @@ pub(super) fn permit_mutation(
         | Mutation::SetHandover { volume, .. }
         | Mutation::SetStranded { volume, .. }
         | Mutation::SetLabelSecret { volume, .. }
+        | Mutation::SetAccessRule { volume, .. }
         | Mutation::ScheduleDrills { volume, .. }
         | Mutation::RecordDrill { volume, .. }
         | Mutation::RequestSnapshot { volume, .. }
@@ -132,6 +134,7 @@ pub(super) fn permit_mutation(
         Mutation::ReplaceRecord { record, .. } => Allowed::Volume(record.volume),
         Mutation::SwapShard { .. }
         | Mutation::GiveUpBackend { .. }
+        | Mutation::ClaimStorage(_)
         | Mutation::RegisterAgent { .. }
         | Mutation::RegisterBackend { .. } => Allowed::Agent,
         Mutation::ReportShards { reports } => {
@@ -188,6 +191,7 @@ pub(super) fn permit_query(caller: &PeerIdentity, query: &Query) -> Result<(), M
         Query::VolumeById(volume)
         | Query::Tail(volume)
         | Query::Retention(volume)
+        | Query::StorageLimits { volume: Some(volume) }
         | Query::History { volume, .. }
         | Query::StateRecords { volume, .. }
         | Query::ListStateRecords { volume, .. }
@@ -197,9 +201,9 @@ pub(super) fn permit_query(caller: &PeerIdentity, query: &Query) -> Result<(), M
             one = [*volume];
             Allowed::Data(&one)
         }
-        Query::Placement { volume, .. } => Allowed::Volume(*volume),
+        Query::Placement { volume, .. } | Query::AccessRules { volume, .. } => Allowed::Volume(*volume),
         Query::IssueClientCertificate { volume: Some(volume), .. } => Allowed::Provisioner(*volume),
-        Query::BackendShards { .. } | Query::LeaseHolder(_) => Allowed::Agent,
+        Query::BackendShards { .. } | Query::LeaseHolder(_) | Query::StorageLimits { volume: None } => Allowed::Agent,
         Query::Tokens
         | Query::Clients
         | Query::Audit { .. }

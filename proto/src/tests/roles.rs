@@ -8,6 +8,7 @@ use crate::api::{
 };
 use crate::channel::{VersionedChannel, connect, versioned};
 use crate::identity::{KeyRequest, volume_subject};
+use crate::internal::{StorageClaim, StorageKind};
 use crate::query::Query;
 use crate::server::{CallError, RequestId};
 use crate::tls::{grpc_client_config, grpc_join_config};
@@ -200,6 +201,12 @@ table!(mutations: Mutation;
         proof: crate::api::Secret(String::new()),
     };
     Mutation::RequireKeyProof { .. } => ADMIN, Mutation::RequireKeyProof { volume: own(), required: true };
+    Mutation::SetAccessRule { .. } => VOLUME,
+        Mutation::SetAccessRule { volume: own(), name: [0; 16], value: crate::api::Secret(String::new()) };
+    Mutation::SetStorageLimit { .. } => ADMIN, Mutation::SetStorageLimit { volume: own(), limit_bytes: 0 };
+    Mutation::ClaimStorage(_) => AGENTS, Mutation::ClaimStorage(StorageClaim {
+        volume: own(), backend: BackendId(1), kind: StorageKind::Pieces, stored_bytes: 0, wanted_bytes: 0,
+    });
 );
 
 table!(queries: Query;
@@ -252,6 +259,8 @@ table!(queries: Query;
     Query::Audit { .. } => ADMIN, Query::Audit { after: 0, since_ms: 0 };
     Query::LeaseHolder(_) => AGENTS, Query::LeaseHolder(own());
     Query::HasRetention => MEMBERS, Query::HasRetention;
+    Query::AccessRules { .. } => VOLUME, Query::AccessRules { volume: own(), names: Vec::new() };
+    Query::StorageLimits { .. } => DATA, Query::StorageLimits { volume: Some(own()) };
 );
 
 /// All RPCs, with their names in the schema.

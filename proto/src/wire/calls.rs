@@ -97,14 +97,16 @@ wire_oneof!(Mutation in mutation;
         SetKeyVerifier = SetKeyVerifier { volume, epoch, key_id, verifier },
         AcquireLeaseWithProof = AcquireLeaseWithProof { volume, client, holder, takeover, proof },
         RequireKeyProof = RequireKeyProof { volume, required },
+        SetAccessRule = SetAccessRule { volume, name, value },
+        SetStorageLimit = SetStorageLimit { volume, limit_bytes },
     }
-    values { SetSettings, ControlRepairs }
+    values { SetSettings, ControlRepairs, ClaimStorage }
     units {}
 );
 
 wire_oneof!(Applied in applied;
     fields {}
-    values { Volume, Epoch, Agent, Backend, Version }
+    values { Volume, Epoch, Agent, Backend, Version, Claimed }
     units { Done }
 );
 
@@ -122,6 +124,8 @@ wire_oneof!(Query in query;
         StateRecords = AskStateRecords { volume, state, datafiles },
         ListStateRecords = AskListStateRecords { volume, state, stream, after, limit },
         Audit = AskAudit { after, since_ms },
+        AccessRules = AskAccessRules { volume, names },
+        StorageLimits = AskStorageLimits { volume },
     }
     values {
         Volume, VolumeById, RemoveMember, TransferLeader, RenewCertificate, Report, Tail, Retention,
@@ -139,7 +143,7 @@ wire_oneof!(Answer in answer;
         Volume, Volumes, Records, Backends, BackendFacts, Agents, BackendShards, Placement, Status,
         Members, Settings, Tokens, Certificate, CertificateLife, RemovedVolumes, FencedClients,
         Processes, Clients, WebTicket, Tail, Retention, History, Audit, LeaseHolder, HasRetention,
-        Skipped,
+        Skipped, AccessRules, StorageLimits,
     }
     units { Done }
 );

@@ -12,6 +12,7 @@ use crate::api::{
     ShardReport, SharedReport, SnapshotRequest, StrandedData, TailLog, TailReport, TailSegment,
     TokenInfo, UploadReport, Verdict, Volume, VolumeSettings, VolumeTail,
 };
+use crate::internal::{StorageClaim, StorageKind, VolumeStorage};
 use crate::query::{Answer, Query};
 use crate::server::{CallError, RequestId};
 use crate::status::{
@@ -99,7 +100,7 @@ impl Arb for String {
             .collect()
     }
 }
-impl Arb for [u8; 32] {
+impl<const N: usize> Arb for [u8; N] {
     fn arb(rng: &mut StdRng) -> Self {
         rng.random()
     }
@@ -462,6 +463,22 @@ arb_struct!(Retention {
     rollback_epoch,
     rolling_back
 });
+arb_enum!(StorageKind: |_| Self::Pieces, |_| Self::Tail);
+arb_struct!(StorageClaim {
+    volume,
+    backend,
+    kind,
+    stored_bytes,
+    wanted_bytes
+});
+arb_struct!(VolumeStorage {
+    volume,
+    limit_bytes,
+    stored_bytes,
+    piece_bytes_max,
+    free_bytes,
+    deleting_bytes
+});
 arb_struct!(Rewrite {
     bytes,
     of_bytes,
@@ -702,6 +719,9 @@ arb_enum!(Mutation:
         proof: Arb::arb(r),
     },
     |r| Self::RequireKeyProof { volume: Arb::arb(r), required: Arb::arb(r) },
+    |r| Self::SetAccessRule { volume: Arb::arb(r), name: Arb::arb(r), value: Arb::arb(r) },
+    |r| Self::SetStorageLimit { volume: Arb::arb(r), limit_bytes: Arb::arb(r) },
+    |r| Self::ClaimStorage(Arb::arb(r)),
     |r| Self::FenceClients { names: Arb::arb(r) },
     |r| Self::AbandonStripes { volume: Arb::arb(r), epoch: Arb::arb(r), records: Arb::arb(r) },
 );
@@ -712,6 +732,7 @@ arb_enum!(Applied:
     |r| Self::Agent(Arb::arb(r)),
     |r| Self::Backend(Arb::arb(r)),
     |r| Self::Version(Arb::arb(r)),
+    |r| Self::Claimed(Arb::arb(r)),
 );
 arb_enum!(Query:
     |r| Self::Volume(Arb::arb(r)),
@@ -753,6 +774,8 @@ arb_enum!(Query:
     |r| Self::Audit { after: Arb::arb(r), since_ms: Arb::arb(r) },
     |r| Self::LeaseHolder(Arb::arb(r)),
     |_| Self::HasRetention,
+    |r| Self::AccessRules { volume: Arb::arb(r), names: Arb::arb(r) },
+    |r| Self::StorageLimits { volume: Arb::arb(r) },
     |r| Self::ReleasedRecord { volume: Arb::arb(r), datafile: Arb::arb(r) },
 );
 arb_enum!(Answer:
@@ -781,6 +804,8 @@ arb_enum!(Answer:
     |r| Self::Audit(Arb::arb(r)),
     |r| Self::LeaseHolder(Arb::arb(r)),
     |r| Self::HasRetention(Arb::arb(r)),
+    |r| Self::AccessRules(Arb::arb(r)),
+    |r| Self::StorageLimits(Arb::arb(r)),
     |r| Self::Skipped(Arb::arb(r)),
     |_| Self::Done,
 );

@@ -9,6 +9,7 @@ use crate::api::{
     SegmentId, ShardReport, SharedReport, SnapshotRequest, StrandedData, TailLog, TailReport,
     TailSegment, TokenInfo, UploadReport, Verdict, Volume, VolumeSettings, VolumeTail,
 };
+use crate::internal::{StorageClaim, StorageKind, VolumeStorage};
 use crate::raft::RaftRpc;
 use crate::status::{
     BackendStatus, Finding, LossBudget, QuorumStatus, RebalanceStatus, ResilverStatus, RotStatus,
@@ -401,6 +402,25 @@ wire_list!(Agent => AgentList);
 wire_list!((EncodingRecord, u32) => BackendShardList);
 wire_list!(Member => MemberList);
 wire_list!(ProcessReport => ProcessList);
+wire_list!(crate::api::Secret => SecretList);
+wire_list!(VolumeStorage => VolumeStorageList);
+wire_enum!(StorageKind { Pieces, Tail });
+wire_struct!(StorageClaim {
+    volume,
+    backend,
+    kind,
+    stored_bytes,
+    wanted_bytes
+});
+wire_struct!(VolumeStorage {
+    volume,
+    limit_bytes,
+    stored_bytes,
+    piece_bytes_max,
+    free_bytes,
+    deleting_bytes
+});
+
 wire_list!(KnownClient => ClientList);
 wire_list!(String => NameList);
 wire_list!(TokenInfo => TokenList);

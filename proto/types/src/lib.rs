@@ -9,6 +9,8 @@ pub mod api;
 pub mod backoff;
 pub mod clock;
 mod error_kind;
+#[doc(hidden)]
+pub mod internal;
 pub mod status;
 pub mod units;
 pub mod watch;

@@ -160,6 +160,14 @@ fn describe<K: Kv>(
                 format!("set that all writers {need} prove the key"),
             )
         }
+        Mutation::SetStorageLimit {
+            volume,
+            limit_bytes,
+        } => of_volume(
+            Setting,
+            volume,
+            format!("set the storage limit to {}", units::bytes(*limit_bytes)),
+        ),
         Mutation::ScheduleDrills { volume, every_ms } => of_volume(
             Setting,
             volume,
@@ -235,6 +243,8 @@ fn describe<K: Kv>(
         | Mutation::SetTailLog { .. }
         | Mutation::SetHandover { .. }
         | Mutation::SetLabelSecret { .. }
+        | Mutation::SetAccessRule { .. }
+        | Mutation::ClaimStorage(_)
         | Mutation::SetKeyVerifier { .. }
         | Mutation::RecordDrill { .. }
         | Mutation::RequestSnapshot { .. }

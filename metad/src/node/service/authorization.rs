@@ -5,6 +5,7 @@ use super::Service;
 use crate::node::planning::leader_memory::LeaderTerm;
 use qsfs_proto::api::{Intent, MetadError, Mutation, Role, Verdict};
 use qsfs_proto::identity::PeerIdentity;
+use qsfs_proto::internal::StorageClaim;
 use qsfs_proto::server::CallError;
 use qsfs_zstor::id::AgentId;
 use qsfs_zstor::record::ShardState;
@@ -40,7 +41,8 @@ impl Service {
                 Err(MetadError::Denied(text).into())
             }
             Mutation::RegisterBackend { agent, .. } => self.check_agent(caller, *agent),
-            Mutation::GiveUpBackend { backend, .. } => {
+            Mutation::GiveUpBackend { backend, .. }
+            | Mutation::ClaimStorage(StorageClaim { backend, .. }) => {
                 match self.read(|state| state.backend(*backend))? {
                     Some(backend) => self.check_agent(caller, backend.agent),
                     None => Err(MetadError::NotFound(format!("backend {backend}")).into()),

@@ -69,6 +69,9 @@ fn lease_use<'a>(
         | Mutation::SetRetention { .. }
         | Mutation::RollBack { .. }
         | Mutation::RequireKeyProof { .. }
+        | Mutation::SetAccessRule { .. }
+        | Mutation::SetStorageLimit { .. }
+        | Mutation::ClaimStorage(_)
         | Mutation::SetHandover { .. }
         | Mutation::SetStranded { .. }
         | Mutation::ScheduleDrills { .. }

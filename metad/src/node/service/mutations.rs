@@ -176,6 +176,9 @@ fn describe(mutation: &Mutation) -> (&'static str, Ids<'_>) {
         Mutation::CreateVolumeToken { volume, .. } => ("create_volume_token", of_volume(volume)),
         Mutation::SetKeyVerifier { volume, .. } => ("set_key_verifier", of_volume(volume)),
         Mutation::RequireKeyProof { volume, .. } => ("require_key_proof", of_volume(volume)),
+        Mutation::SetAccessRule { volume, .. } => ("set_access_rule", of_volume(volume)),
+        Mutation::SetStorageLimit { volume, .. } => ("set_storage_limit", of_volume(volume)),
+        Mutation::ClaimStorage(claim) => ("claim_storage", of_volume(&claim.volume)),
         Mutation::ReplaceRecord { epoch, record } => {
             let ids = Ids {
                 datafiles: Some(Datafiles::One(record.datafile)),

@@ -32,6 +32,7 @@ fn danger<K: Kv>(state: &State<K>, mutation: &Mutation) -> Result<Option<&'stati
         Mutation::SetMemberAddress { .. } => (true, "change the address of a metadata node"),
         Mutation::RegisterAgent { .. }
         | Mutation::RegisterBackend { .. }
+        | Mutation::ClaimStorage(_)
         | Mutation::SwapShard { .. } => (true, "act as an agent"),
         Mutation::SetBackendIntent { intent, .. } => (*intent != Intent::Serve, "remove a backend"),
         Mutation::GiveUpBackend { .. } => (true, "give up a backend"),
@@ -85,6 +86,8 @@ fn danger<K: Kv>(state: &State<K>, mutation: &Mutation) -> Result<Option<&'stati
         | Mutation::RevokeToken { .. }
         | Mutation::CreateVolumeToken { .. }
         | Mutation::RequireKeyProof { .. }
+        | Mutation::SetAccessRule { .. }
+        | Mutation::SetStorageLimit { .. }
         | Mutation::SetKeyVerifier { .. }
         | Mutation::AcquireLease { .. }
         | Mutation::AcquireLeaseWithProof { .. }

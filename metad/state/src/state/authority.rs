@@ -5,7 +5,7 @@
 //! needs none of its votes, because no node that knows them has a certificate of the new authority.
 
 use super::command::MemberRow;
-use super::kv::{Kv, KvError, RowKey, prefix_end};
+use super::kv::{Kv, KvError, RowKey};
 use super::row::{Key, Table};
 use super::settings::single;
 use super::{State, audit, members, recovery, repair_controls};
@@ -89,10 +89,7 @@ impl<K: Kv> State<K> {
             Table::Client,
             Table::FencedClient,
         ] {
-            let prefix = Key::of(table).done();
-            for (key, _) in self.range(&prefix, &prefix_end(&prefix), usize::MAX)? {
-                self.delete(key);
-            }
+            self.delete_all(&Key::of(table).done())?;
         }
         for volume in self.kept_volumes()? {
             recovery::forget_secret(self, volume.id)?;

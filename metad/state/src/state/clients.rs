@@ -61,6 +61,8 @@ impl<K: Kv> State<K> {
         }
         let controls = if self.has_repair_controls()? { 7 } else { 1 };
         for (table, level) in [
+            (Table::AccessRule, 11),
+            (Table::StorageLimit, 11),
             (Table::Audit, 8),
             (Table::Retention, 8),
             (Table::KeyProof, 8),

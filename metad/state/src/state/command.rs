@@ -117,6 +117,11 @@ impl Command {
             ) if records.iter().any(crate::placement::is_on_last_backend) => 7,
             Self::Mutation(Mutation::ControlRepairs(RepairChange::SetAbsence { .. })) => 9,
             Self::SetTimeBack(_) => 10,
+            Self::Mutation(
+                Mutation::SetAccessRule { .. }
+                | Mutation::SetStorageLimit { .. }
+                | Mutation::ClaimStorage(_),
+            ) => 11,
             Self::Mutation(Mutation::SetCertificateLife { .. }) => 2,
             Self::OrderEarlyDeletes(_) => 3,
             Self::ExpireVolume(_)

@@ -559,6 +559,7 @@ impl<K: Kv> State<K> {
 
     /// Adds a record to the index by backend and to the backends' sums, or removes it.
     fn count(&mut self, record: &EncodingRecord, add: bool) -> Result<(), KvError> {
+        super::storage_limits::count(self, record, add)?;
         for (index, shard) in (0u32..).zip(&record.shards) {
             let key = index_key(shard.backend, record, index);
             if add {

@@ -81,6 +81,10 @@ pub enum Table {
     KeyProof = b'K',
     /// `token hash -> TokenScope`: the tokens for one volume.
     TokenScope = b'k',
+    /// `volume, name -> Secret`: the access rules of S3 gateways.
+    AccessRule = b'G',
+    /// `volume id -> StorageLimit`.
+    StorageLimit = b'Q',
 }
 
 /// A key under construction.
@@ -205,6 +209,14 @@ impl<K: Kv> State<K> {
     /// Encodes and writes a row.
     pub fn put_row<T: Serialize>(&mut self, key: RowKey, value: &T) {
         self.put(key, encode(value));
+    }
+
+    /// Deletes all rows whose key begins with `prefix`. They must be few enough for one log entry.
+    pub(super) fn delete_all(&mut self, prefix: &[u8]) -> Result<(), KvError> {
+        for (key, _) in self.range(prefix, &prefix_end(prefix), usize::MAX)? {
+            self.delete(key);
+        }
+        Ok(())
     }
 
     /// The decoded values of all rows whose key begins with `prefix`.

@@ -131,6 +131,7 @@ pub(super) fn add_tombstone<K: Kv>(
     });
     tombstone.record = record.clone();
     let bytes = stored_bytes(record);
+    let due_ms = super::storage_limits::due_ms(state, record.volume, due_ms)?;
     for (backend, shard) in places {
         let due = Due {
             due_ms,
@@ -221,6 +222,57 @@ pub(super) fn deleted<K: Kv>(
         remove(state, place)?;
     }
     Ok(Reply::Applied(Applied::Done))
+}
+
+/// The first page of a volume's tombstones. The others follow when these are deleted.
+fn first_of<K: Kv>(
+    state: &State<K>,
+    volume: VolumeId,
+) -> Result<Vec<(RowKey, Tombstone)>, KvError> {
+    let prefix = Key::of(Table::Tombstone).bytes(volume.as_bytes()).done();
+    let page = state
+        .range(&prefix, &prefix_end(&prefix), PAGE_ROWS)?
+        .into_iter();
+    page.map(|(key, value)| decode(&key, &value).map(|tombstone| (key, tombstone)))
+        .collect()
+}
+
+/// Returns how many bytes of a volume, at least, wait for their deletion on some backends.
+pub(super) fn bytes_of<K: Kv>(
+    state: &State<K>,
+    volume: VolumeId,
+    counts: impl Fn(&BackendId) -> bool,
+) -> Result<u64, KvError> {
+    let bytes = first_of(state, volume)?.into_iter().map(|(_, tombstone)| {
+        let places = tombstone
+            .places
+            .keys()
+            .filter(|(backend, _)| counts(backend));
+        stored_shard_bytes(&tombstone.record) * places.count() as u64
+    });
+    Ok(bytes.sum())
+}
+
+/// Makes the first deletions of a volume due at `due_ms` at the latest.
+pub(super) fn hasten<K: Kv>(
+    state: &mut State<K>,
+    volume: VolumeId,
+    due_ms: u64,
+) -> Result<(), KvError> {
+    for (key, mut tombstone) in first_of(state, volume)? {
+        if tombstone.places.values().all(|due| due.due_ms <= due_ms) {
+            continue;
+        }
+        for ((backend, shard), due) in &mut tombstone.places {
+            let place = place(&tombstone.record, *backend, *shard);
+            state.delete(due_key(&place, due.due_ms));
+            due.due_ms = due.due_ms.min(due_ms);
+            state.put(due_key(&place, due.due_ms), Vec::new());
+        }
+        state.put_row(key, &tombstone);
+        state.changed_keys().tombstones = true;
+    }
+    Ok(())
 }
 
 /// Drops all deletions on a retired backend.

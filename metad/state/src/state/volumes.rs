@@ -235,6 +235,8 @@ pub(super) fn reap<K: Kv>(
         state.delete(super::stranded::key(id));
         state.delete(super::lease_holders::key(id));
         state.delete(super::key_proofs::key(id));
+        state.delete(super::storage_limits::key(id));
+        state.delete_all(&super::access_rules::prefix(id).done())?;
         state.changed_keys().volumes = true;
     }
     Ok(Reply::Remaining(remaining))

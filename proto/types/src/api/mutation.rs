@@ -387,6 +387,24 @@ pub enum Mutation {
         /// Whether the proof is required. Clients of the releases before the proof cannot write the volume then.
         required: bool,
     },
+    /// Writer: store what S3 gateways must know of an access key or a bucket, where no rollback reaches it.
+    SetAccessRule {
+        /// The volume of the gateways.
+        volume: VolumeId,
+        /// A hash of the subject that only holders of the volume's key can compute.
+        name: [u8; 16],
+        /// The rule. An empty text removes it.
+        value: Secret,
+    },
+    /// Admin: limit what a volume stores on all backends together.
+    SetStorageLimit {
+        /// The volume whose limit changes.
+        volume: VolumeId,
+        /// The limit, with parity. The value 0 removes it.
+        limit_bytes: u64,
+    },
+    /// Agent: claim a part of a volume's storage limit.
+    ClaimStorage(crate::internal::StorageClaim),
 }
 
 /// Result of a [`Mutation`] that was applied.
@@ -404,4 +422,6 @@ pub enum Applied {
     Backend(BackendId),
     /// Version of the record after the change.
     Version(u64),
+    /// The bytes that the backend may store in all.
+    Claimed(u64),
 }

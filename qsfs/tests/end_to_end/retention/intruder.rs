@@ -12,6 +12,7 @@ use qsfs_proto::api::{
 use qsfs_proto::client::MetadClient;
 use qsfs_proto::context::Context;
 use qsfs_proto::identity::KeyRequest;
+use qsfs_proto::internal::{StorageClaim, StorageKind};
 use qsfs_proto::join::{Joiner, join};
 use qsfs_proto::query::Query;
 use qsfs_proto::token::JoinToken;
@@ -146,6 +147,12 @@ impl Target {
             Mutation::SetKeyVerifier { .. } => Harmless,
                 Mutation::SetKeyVerifier { volume, epoch, key_id: self.volume.key_id, verifier: hash };
             Mutation::RequireKeyProof { .. } => Harmless, Mutation::RequireKeyProof { volume, required: false };
+            Mutation::SetAccessRule { .. } => Harmless,
+                Mutation::SetAccessRule { volume, name: [0; 16], value: Secret("x".into()) };
+            Mutation::SetStorageLimit { .. } => Harmless, Mutation::SetStorageLimit { volume, limit_bytes: u64::MAX };
+            Mutation::ClaimStorage(_) => Refused, Mutation::ClaimStorage(StorageClaim {
+                volume, backend, kind: StorageKind::Pieces, stored_bytes: u64::MAX, wanted_bytes: 0,
+            });
             Mutation::ReportRewrite { .. } => Hits, Mutation::ReportRewrite {
                 volume, epoch, rewrite: Rewrite { bytes: u64::MAX, of_bytes: 0, age_ms: u64::MAX },
             };
@@ -237,6 +244,8 @@ impl Target {
             Query::Audit { .. } => Hits, Query::Audit { after: u64::MAX, since_ms: u64::MAX };
             Query::LeaseHolder(_) => Hits, Query::LeaseHolder(volume);
             Query::HasRetention => Hits, Query::HasRetention;
+            Query::AccessRules { .. } => Hits, Query::AccessRules { volume, names: vec![[0; 16]] };
+            Query::StorageLimits { .. } => Hits, Query::StorageLimits { volume: Some(volume) };
         }
     }
 

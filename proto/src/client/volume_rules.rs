@@ -1,0 +1,40 @@
+//! Reads of access rules and storage limits. Metadata nodes of a version without them refuse these reads as invalid,
+//! which means that there are none.
+
+use super::{MetadClient, wrong_answer};
+use crate::api::{MetadError, Secret};
+use crate::internal::VolumeStorage;
+use crate::query::{Answer, Query};
+use qsfs_zstor::id::VolumeId;
+
+impl MetadClient {
+    /// Reads these access rules of a volume. A rule that was not set is empty.
+    #[doc(hidden)]
+    pub async fn access_rules(
+        &self,
+        volume: VolumeId,
+        names: Vec<[u8; 16]>,
+    ) -> Result<Vec<Secret>, MetadError> {
+        let count = names.len();
+        match self.ask(Query::AccessRules { volume, names }).await {
+            Ok(Answer::AccessRules(rules)) if rules.len() == count => Ok(rules),
+            Ok(_) => Err(wrong_answer()),
+            Err(MetadError::Invalid(_)) => Ok(vec![Secret(String::new()); count]),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Reads the storage limit of one volume, or of all volumes. Volumes without a limit are left out.
+    #[doc(hidden)]
+    pub async fn storage_limits(
+        &self,
+        volume: Option<VolumeId>,
+    ) -> Result<Vec<VolumeStorage>, MetadError> {
+        match self.ask(Query::StorageLimits { volume }).await {
+            Ok(Answer::StorageLimits(limits)) => Ok(limits),
+            Ok(_) => Err(wrong_answer()),
+            Err(MetadError::Invalid(_)) => Ok(Vec::new()),
+            Err(error) => Err(error),
+        }
+    }
+}
