@@ -8,6 +8,7 @@ use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use qsfs_proto::client::MetadClient;
 use qsfs_proto::clock::now_ms;
+use qsfs_proto::internal::StorageKind;
 use qsfs_tail::protocol::{self, ENTRY_BYTES_MAX, READ_BYTES, ReplicaAction, ReplicaError};
 use qsfs_zdb::server::AgentHandler;
 use qsfs_zstor::id::{BackendId, VolumeId};
@@ -49,6 +50,31 @@ impl HostedHandler {
 
     pub(crate) fn backend_id(&self, namespace: &str) -> Option<BackendId> {
         self.backends.lock().get(namespace).map(|(id, _)| *id)
+    }
+
+    pub(crate) fn backend_ids(&self) -> Vec<BackendId> {
+        self.backends.lock().values().map(|(id, _)| *id).collect()
+    }
+
+    /// What a backend stores of a volume, or `None` if the backend is not open. It reads no disk.
+    pub(crate) fn stored_bytes(
+        &self,
+        id: BackendId,
+        volume: VolumeId,
+        kind: StorageKind,
+    ) -> Option<u64> {
+        let backend = self
+            .backends
+            .lock()
+            .values()
+            .find_map(|(known, backend)| backend.upgrade().filter(|_| *known == id))?;
+        Some(match kind {
+            StorageKind::Pieces => backend
+                .namespace()
+                .ok()?
+                .volume_bytes(&PieceKey::prefix_of(volume)),
+            StorageKind::Tail => backend.tails().ok()?.bytes_of(volume),
+        })
     }
 
     fn backends(&self) -> Vec<Arc<HostedBackend>> {

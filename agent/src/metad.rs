@@ -16,6 +16,7 @@ pub(crate) mod lease_holders;
 pub(crate) mod registration;
 pub(crate) mod retention;
 pub(crate) mod session;
+pub(crate) mod storage_limits;
 
 #[doc(hidden)]
 pub use crate::compat::metad::*;

@@ -26,6 +26,7 @@ use crate::metad::lease_holders::LeaseHolders;
 use crate::metad::registration;
 use crate::metad::retention::RetentionMemory;
 use crate::metad::session::SessionTask;
+use crate::metad::storage_limits::StorageLimits;
 use crate::scrub::damage_reporter::DamageReporter;
 use crate::scrub::scrubber::Scrubber;
 use crate::scrub::state_file::ScrubStateFile;
@@ -80,8 +81,8 @@ pub async fn serve(
     Ok(())
 }
 
-/// Serves with the ids and the listening address in `config`. Returns a configuration with which to start again when one
-/// of them or the certificate authority has changed.
+/// Serves with the ids and the listening address in `config`. Returns a configuration with which to start again when
+/// one of them or the certificate authority has changed.
 async fn serve_with(
     config: AgentConfig,
     data: &Arc<AgentDir>,
@@ -125,7 +126,9 @@ async fn serve_with(
     open_backends(&engine, &config, &stores, &mut backends);
     let fenced = FencedClients::load(data.path())?;
     let retention = Arc::new(RetentionMemory::load(data.path(), client.clone()));
-    let server = backend_server(&identity, &stores, &client, &fenced, &retention)?;
+    let limits = StorageLimits::load(data.path(), client.clone(), Arc::clone(&stores.handler));
+    let limits = Arc::new(limits);
+    let server = backend_server(&identity, &stores, &client, &fenced, &retention, &limits)?;
     // When one part ends, all others are stopped too.
     let stop = shutdown.child_token();
     let mut tasks = JoinSet::new();
@@ -136,6 +139,7 @@ async fn serve_with(
         tokio::join!(
             fenced.follow(reporter, &retention),
             retention.follow(),
+            limits.follow(),
             sweeping
         )
     };
@@ -216,6 +220,7 @@ fn backend_server(
     client: &MetadClient,
     fenced: &FencedClients,
     retention: &Arc<RetentionMemory>,
+    limits: &Arc<StorageLimits>,
 ) -> Result<ServerConfig, AgentError> {
     let client = client.clone();
     let holders = LeaseHolders::new(Box::new(move |volume| {
@@ -231,6 +236,7 @@ fn backend_server(
             stores: Arc::clone(stores),
             holders,
             retention: Arc::clone(retention),
+            limits: Arc::clone(limits),
         })),
         revocation: Some(fenced.revocation()),
         agent: Some(Arc::clone(&stores.handler) as _),

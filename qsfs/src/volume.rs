@@ -5,6 +5,7 @@ mod handover;
 mod removed;
 pub(crate) mod rename;
 mod retention;
+mod storage_limit;
 
 pub(crate) use retention::parse_retain;
 
@@ -157,6 +158,10 @@ pub(crate) struct VolumeSettingArguments {
     /// Maximum size of all files of the volume together; 0 is unlimited [new volume: 0]
     #[arg(long, value_name = "SIZE", value_parser = parse_size)]
     quota: Option<u64>,
+    /// Limit on all that the volume stores on the backends, with parity, which the cluster enforces; 0 is unlimited
+    /// [new volume: 0]
+    #[arg(long, value_name = "SIZE", value_parser = parse_size)]
+    storage_limit: Option<u64>,
     /// When fsync returns: local, remote (at two locations), or remote,degrade=30s [new volume: local]
     #[arg(long, value_name = "MODE", value_parser = crate::mount::tail::parse_fsync)]
     fsync: Option<FsyncMode>,
@@ -284,6 +289,7 @@ async fn create_and_report(
     let others = async {
         let change = arguments.settings.change();
         change.set_others(connection, volume.id).await?;
+        storage_limit::set(connection, volume.id, arguments.settings.storage_limit).await?;
         match arguments.retain {
             Some(retain) => retention::set(connection, &volume, retain).await,
             None => Ok(()),
@@ -355,9 +361,15 @@ async fn info(connection: &ClusterConnection, name: &VolumeName, json: bool) -> 
         .unwrap_or_default()
         .fsync;
     let retention = connection.client().retention(volume.id).await?;
+    let storage = connection
+        .client()
+        .storage_limits(Some(volume.id))
+        .await?
+        .pop();
     if json {
         let mut shown = to_json(&volume);
         shown["retention"] = json!(retention);
+        shown["storage"] = storage.map(storage_limit::to_json).into();
         shown["settings"]["fsync"] = fsync.to_string().into();
         return print_json("volume", &shown);
     }
@@ -371,7 +383,7 @@ async fn info(connection: &ClusterConnection, name: &VolumeName, json: bool) -> 
     });
     print(&format!(
         "volume {} ({})\n{}\nepoch {}, writer {writer}\nhead: datafile {}, recovery starts at {}\n\
-         push interval {}, datafile size {}, quota {}, fsync {fsync}\n{}\n",
+         push interval {}, datafile size {}, quota {}, fsync {fsync}\n{}\n{}",
         volume.name,
         volume.id,
         policy_summary(&volume.policy),
@@ -385,6 +397,7 @@ async fn info(connection: &ClusterConnection, name: &VolumeName, json: bool) -> 
             quota => units::bytes(quota),
         },
         crate::history::summary(&retention),
+        storage.map(storage_limit::line).unwrap_or_default(),
     ))
 }
 
@@ -398,6 +411,7 @@ async fn set(
     let settings = arguments.change().apply_to(volume.settings.clone());
     let unchanged = settings == volume.settings
         && arguments.fsync.is_none()
+        && arguments.storage_limit.is_none()
         && arguments.kit_recovers_cluster.is_none();
     if change.policy.is_some() || change.survive.is_some() {
         set_policy(connection, &volume, change).await?;
@@ -422,6 +436,7 @@ async fn set(
         .apply(Mutation::AlterVolume { volume, settings })
         .await?;
     arguments.change().set_others(connection, volume).await?;
+    storage_limit::set(connection, volume, arguments.storage_limit).await?;
     print("changed; a running mount uses the new settings within seconds\n")
 }
 

@@ -17,9 +17,11 @@ use crate::backends::store::BackendStores;
 use crate::handler::volume_of;
 use crate::metad::lease_holders::{LeaseHolders, WriteRefusal};
 use crate::metad::retention::RetentionMemory;
+use crate::metad::storage_limits::{LimitRefusal, StorageLimits};
 use futures::future::BoxFuture;
 use qsfs_proto::api::Role;
 use qsfs_proto::identity::{PeerIdentity, VolumeScope, client_name};
+use qsfs_proto::internal::StorageKind;
 use qsfs_tail::protocol::{self, ReplicaAction, ReplicaAnswer, ReplicaError};
 use qsfs_zdb::server::{Access, Gatekeeper, Guard, Ruling};
 use qsfs_zstor::id::VolumeId;
@@ -142,6 +144,7 @@ pub(crate) struct BackendGatekeeper {
     pub(crate) stores: Arc<BackendStores>,
     pub(crate) holders: LeaseHolders,
     pub(crate) retention: Arc<RetentionMemory>,
+    pub(crate) limits: Arc<StorageLimits>,
 }
 
 impl std::fmt::Debug for BackendGatekeeper {
@@ -207,15 +210,66 @@ impl Guard for ConnectionGuard {
                 },
                 Permission::WriteLabel => {
                     retention.ask_again();
+                    self.agent.limits.ask_again();
                     Ruling::Allow
                 }
                 Permission::DeleteBackupPiece => self.delete(namespace, access).await,
             }
         })
     }
+
+    fn decide_with_size<'a>(
+        &'a self,
+        namespace: Option<&'a str>,
+        access: Access<'a>,
+        bytes: usize,
+    ) -> BoxFuture<'a, Ruling> {
+        Box::pin(async move {
+            match self.decide(namespace, access).await {
+                Ruling::Allow => self
+                    .refusal_by_limit(namespace, access, bytes as u64)
+                    .await
+                    .unwrap_or(Ruling::Allow),
+                other => other,
+            }
+        })
+    }
 }
 
 impl ConnectionGuard {
+    /// Returns the answer to a request that would take its volume beyond the storage limit.
+    async fn refusal_by_limit(
+        &self,
+        namespace: Option<&str>,
+        access: Access<'_>,
+        bytes: u64,
+    ) -> Option<Ruling> {
+        let (volume, kind, patience) = match access {
+            Access::Set(key) => (
+                PieceKey::from_bytes(key)?.volume,
+                StorageKind::Pieces,
+                PIECE_PATIENCE,
+            ),
+            Access::Tail { key, request } => match protocol::short_action(request) {
+                None | Some(ReplicaAction::Append(..) | ReplicaAction::Create) => {
+                    (volume_of(key)?, StorageKind::Tail, TAIL_PATIENCE)
+                }
+                Some(_) => return None,
+            },
+            _ => return None,
+        };
+        let backend = self.agent.stores.handler.backend_id(namespace?)?;
+        let admitted = self
+            .agent
+            .limits
+            .admit((volume, backend, kind), bytes, patience);
+        Some(match (kind, admitted.await.err()?) {
+            (StorageKind::Pieces, refusal) => Ruling::Refuse(refusal.to_string()),
+            (StorageKind::Tail, LimitRefusal::Full) => tail_error(ReplicaError::Full),
+            (StorageKind::Tail, refusal) => tail_error(ReplicaError::failed(refusal)),
+        })
+    }
+
     /// Deletes a piece as the agent deletes any other, so that its delay applies.
     async fn delete(&self, namespace: Option<&str>, access: Access<'_>) -> Ruling {
         let stores = &self.agent.stores;
@@ -242,11 +296,14 @@ fn refuse(reason: &dyn std::error::Error) -> Ruling {
 /// Answers a refused change of a tail in the protocol of tails. A writer that was taken over gets the same error as
 /// from a fenced segment.
 fn tail_ruling(checked: Result<(), WriteRefusal>) -> Ruling {
-    let error = match checked {
-        Ok(()) => return Ruling::Allow,
-        Err(WriteRefusal::NotHolder) => ReplicaError::Fenced,
-        Err(refusal) => ReplicaError::failed(refusal),
-    };
+    match checked {
+        Ok(()) => Ruling::Allow,
+        Err(WriteRefusal::NotHolder) => tail_error(ReplicaError::Fenced),
+        Err(refusal) => tail_error(ReplicaError::failed(refusal)),
+    }
+}
+
+fn tail_error(error: ReplicaError) -> Ruling {
     Ruling::Answer(protocol::encode(&Err::<ReplicaAnswer, _>(error)))
 }
 

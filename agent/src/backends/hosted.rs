@@ -452,7 +452,7 @@ impl HostedBackend {
         self.tails.read().clone()
     }
 
-    fn namespace(&self) -> Result<Arc<Namespace>, BackendStoreError> {
+    pub(crate) fn namespace(&self) -> Result<Arc<Namespace>, BackendStoreError> {
         let opened = self.opened.read().clone();
         opened.map_err(|problem| BackendStoreError::Unavailable(problem.to_string()))
     }

@@ -5,6 +5,7 @@
 //! its timeout again and again. Backends that metad considers down are read from only if nothing else is left.
 
 mod free_space_estimate;
+mod limited_space;
 
 use crate::cluster::Cluster;
 use crate::space_check::VolumeSpace;
@@ -12,13 +13,15 @@ use crate::store::LocalStore;
 use async_trait::async_trait;
 use bytes::Bytes;
 use free_space_estimate::FreeSpaceEstimate;
+
 use futures::stream::{FuturesUnordered, StreamExt};
+use limited_space::LimitedSpace;
 use parking_lot::{Mutex, RwLock};
 use qsfs_link::Class;
 use qsfs_proto::api::{Backend, Intent, MetadError, Verdict};
 use qsfs_proto::backoff::Backoff;
 use qsfs_zdb::client::{ClientConfig, ClientError, ClientTls, Password, Traffic, ZdbClient};
-use qsfs_zstor::id::BackendId;
+use qsfs_zstor::id::{BackendId, VolumeId};
 use qsfs_zstor::placement::{Candidate, Site, capacity_per_shard, narrowed_geometry};
 use qsfs_zstor::policy::Geometry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -239,6 +242,9 @@ pub struct Backends {
     known: RwLock<BTreeMap<BackendId, ConnectedBackend>>,
     free_space: RwLock<BTreeMap<BackendId, FreeSpaceEstimate>>,
     deleting: RwLock<PendingDeletions>,
+    /// The volume whose storage limit applies.
+    volume: Option<VolumeId>,
+    limited: Mutex<LimitedSpace>,
     failed: Mutex<BTreeMap<BackendId, Avoidance>>,
     full: Mutex<BTreeMap<BackendId, Instant>>,
     refreshed: tokio::sync::Mutex<Option<Instant>>,
@@ -259,9 +265,19 @@ impl Backends {
             known: RwLock::default(),
             free_space: RwLock::default(),
             deleting: RwLock::default(),
+            volume: None,
+            limited: Mutex::default(),
             failed: Mutex::default(),
             full: Mutex::default(),
             refreshed: tokio::sync::Mutex::new(None),
+        }
+    }
+
+    /// Makes all figures of space obey the storage limit of this volume.
+    pub(crate) fn for_volume(self, volume: VolumeId) -> Self {
+        Self {
+            volume: Some(volume),
+            ..self
         }
     }
 
@@ -276,7 +292,8 @@ impl Backends {
         // Placement works without these facts, so a failure is ignored. A new leader has no facts yet; then the facts
         // from the old leader remain in use.
         let asked = Instant::now();
-        let facts = self.cluster.backend_facts().await.unwrap_or_default();
+        let (facts, ()) = tokio::join!(self.cluster.backend_facts(), self.refresh_storage_limit());
+        let facts = facts.unwrap_or_default();
         let ids: BTreeSet<BackendId> = listed.iter().map(|backend| backend.id).collect();
         if !facts.is_empty() {
             let mut deleting = self.deleting.write();
@@ -307,6 +324,21 @@ impl Backends {
         }
         *refreshed = Some(Instant::now());
         Ok(())
+    }
+
+    /// Reads the storage limit of the volume. Without an answer, the former figures stay.
+    pub(crate) async fn refresh_storage_limit(&self) {
+        let asked = Instant::now();
+        if let Some(volume) = self.volume
+            && let Ok(storage) = self.cluster.storage_limit(volume).await
+        {
+            self.limited.lock().update(storage, asked);
+        }
+    }
+
+    /// Whether the storage limit of the volume leaves less room than this.
+    pub(crate) fn is_limited_below(&self, bytes: u64) -> bool {
+        self.limited.lock().is_below(bytes)
     }
 
     /// If space is short, waits for measurements of the free space that were taken after `since`. An older measurement
@@ -605,14 +637,16 @@ impl Backends {
         let plain = |bytes: &[u64]| {
             capacity_per_shard(bytes, geometry).saturating_mul(geometry.data() as u64)
         };
-        (!total.is_empty()).then(|| VolumeSpace {
+        let space = (!total.is_empty()).then(|| VolumeSpace {
             total_bytes: plain(&total),
             left_bytes: plain(&free),
-        })
+        })?;
+        Some(self.limited.lock().cut(space, geometry, !freed.is_empty()))
     }
 
     /// Reduces the known free space of a backend by bytes that were just stored there.
     pub fn note_stored(&self, id: BackendId, bytes: u64) {
+        self.limited.lock().add_stored(bytes);
         let mut free_space = self.free_space.write();
         free_space
             .entry(id)

@@ -13,6 +13,7 @@ use qsfs_proto::api::{
     PlacementAnswer, RESTORED_GRACE_MS, Retention, Volume, VolumeTail,
 };
 use qsfs_proto::client::MetadClient;
+use qsfs_proto::internal::VolumeStorage;
 use qsfs_proto::internal::cluster_clock::now_ms;
 use qsfs_proto::status::{Finding, FindingKind};
 use qsfs_zstor::id::{DatafileId, Stream, VolumeId, VolumeName};
@@ -94,6 +95,12 @@ pub trait Cluster: Send + Sync + 'static {
     fn retained_state(&self) -> Option<u64> {
         None
     }
+    /// Reads the storage limit of a volume, if it has one.
+    #[doc(hidden)]
+    async fn storage_limit(&self, _volume: VolumeId) -> Result<Option<VolumeStorage>, MetadError> {
+        Ok(None)
+    }
+
     /// Lists all backends.
     async fn backends(&self) -> Result<Vec<Backend>, MetadError>;
     /// Newest measurements of the backends, such as free space.
@@ -143,6 +150,10 @@ pub trait Cluster: Send + Sync + 'static {
 
 #[async_trait]
 impl Cluster for MetadClient {
+    async fn storage_limit(&self, volume: VolumeId) -> Result<Option<VolumeStorage>, MetadError> {
+        Ok(self.storage_limits(Some(volume)).await?.pop())
+    }
+
     async fn tail(&self, volume: VolumeId) -> Result<VolumeTail, MetadError> {
         Ok(Self::tail(self, volume).await?.unwrap_or_default())
     }

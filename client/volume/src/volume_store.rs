@@ -86,7 +86,7 @@ struct CopyRoom {
 }
 
 const VOLUME_FULL: &str = "the backends have no space left at this volume's policy; remove files and run \
-     `qsfs sync`, or add backends";
+     `qsfs sync`, or add backends, or raise its storage limit if it has one";
 
 const SPACE_RETURNS: &str = "the backends are full, and the space of deleted files is still being freed; \
      try again in a minute";

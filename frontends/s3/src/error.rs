@@ -43,7 +43,8 @@ pub(crate) fn from_volume(error: SharedError) -> S3Error {
         libc::ENOENT | libc::ESTALE => changed_meanwhile(),
         libc::EDQUOT => over_quota(),
         libc::ENOSPC => {
-            let why = "The backends or the disk of the leading mount are full. `qsfs status` shows which.";
+            let why = "The backends or the disk of the leading mount are full. `qsfs status` shows which. The volume \
+                       may also be at its storage limit.";
             custom(StatusCode::INSUFFICIENT_STORAGE, "InsufficientStorage", why)
         }
         libc::EPERM => s3_error!(

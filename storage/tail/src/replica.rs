@@ -13,7 +13,6 @@ use segment_files::SegmentFiles;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 
 /// Maximum number of segments on one backend.
 const SEGMENTS_MAX: usize = 4_096;
@@ -46,7 +45,8 @@ pub struct ReplicaStore {
     dir: PathBuf,
     limits: ReplicaLimits,
     segments: Mutex<BTreeMap<(VolumeId, SegmentId), SegmentSlot>>,
-    bytes: AtomicU64,
+    /// The bytes of each volume that has segments. No disk holds this lock up.
+    bytes: Mutex<BTreeMap<VolumeId, u64>>,
 }
 
 impl ReplicaStore {
@@ -57,11 +57,12 @@ impl ReplicaStore {
         limits: ReplicaLimits,
     ) -> Result<Self, ReplicaError> {
         media.create_dir_all(&dir).map_err(ReplicaError::failed)?;
-        let (mut segments, mut bytes) = (BTreeMap::new(), 0);
+        let mut segments = BTreeMap::new();
+        let mut bytes = BTreeMap::<_, u64>::new();
         for name in media.list(&dir).map_err(ReplicaError::failed)? {
             if let Some(key) = parse_name(&name) {
                 let files = SegmentFiles::open(&media, dir.join(name));
-                bytes += files.as_ref().map_or(0, SegmentFiles::bytes);
+                *bytes.entry(key.0).or_default() += files.as_ref().map_or(0, SegmentFiles::bytes);
                 segments.insert(key, Arc::new(Mutex::new(files)));
             }
         }
@@ -76,7 +77,22 @@ impl ReplicaStore {
 
     /// Bytes of all segments.
     pub fn bytes(&self) -> u64 {
-        self.bytes.load(Ordering::Relaxed)
+        self.bytes.lock().values().sum()
+    }
+
+    /// Bytes of the segments of one volume.
+    #[doc(hidden)]
+    pub fn bytes_of(&self, volume: VolumeId) -> u64 {
+        self.bytes.lock().get(&volume).copied().unwrap_or(0)
+    }
+
+    /// Counts the change of a segment's size.
+    fn count(&self, volume: VolumeId, before: u64, after: u64) {
+        let mut bytes = self.bytes.lock();
+        let sum = bytes.remove(&volume).unwrap_or(0) + after - before;
+        if sum > 0 {
+            bytes.insert(volume, sum);
+        }
     }
 
     /// Lists all segments, including damaged segments.
@@ -118,8 +134,7 @@ impl ReplicaStore {
             ReplicaAction::Read(from) => files.read(from, &mut entries),
             ReplicaAction::Trim(before) => files.trim(before),
         };
-        self.bytes
-            .fetch_add(files.bytes().wrapping_sub(before), Ordering::Relaxed);
+        self.count(volume, before, files.bytes());
         done.map(|()| ReplicaAnswer {
             first: files.first(),
             next: files.next(),
@@ -133,7 +148,7 @@ impl ReplicaStore {
         if let Some(Ok(files)) =
             slot.map(|slot| std::mem::replace(&mut *slot.lock(), Err(ReplicaError::Unknown)))
         {
-            self.bytes.fetch_sub(files.bytes(), Ordering::Relaxed);
+            self.count(key.0, files.bytes(), 0);
         }
         let dir = self.path(key);
         for name in self.media.list(&dir)? {
@@ -155,10 +170,7 @@ impl ReplicaStore {
         segments.insert(key, Arc::clone(&slot));
         drop(segments);
         *files = SegmentFiles::create(&self.media, self.path(key));
-        self.bytes.fetch_add(
-            files.as_ref().map_or(0, SegmentFiles::bytes),
-            Ordering::Relaxed,
-        );
+        self.count(key.0, 0, files.as_ref().map_or(0, SegmentFiles::bytes));
         Ok(())
     }
 

@@ -204,7 +204,7 @@ impl Attempt<'_> {
             let placement = match self.place(&kept, &unfit).await {
                 Ok(placement) => placement,
                 Err(TransferError::Placement(missing)) if !last_error.is_empty() => {
-                    return Err(TransferError::Backends(format!("{last_error}; {missing}")));
+                    return Err(self.failure(format!("{last_error}; {missing}")));
                 }
                 Err(error) => return Err(error),
             };
@@ -237,7 +237,23 @@ impl Attempt<'_> {
                 }
             }
         }
-        Err(TransferError::Backends(last_error))
+        Err(self.failure(last_error))
+    }
+
+    /// Backends refuse a volume at its storage limit as if they were full, so the error names that limit.
+    fn failure(&self, mut reason: String) -> TransferError {
+        let shards = self.context.policy().geometry.total() as u64;
+        if self
+            .context
+            .backends
+            .is_limited_below(self.upload.stripe.layout().shard_bytes() * shards)
+        {
+            reason.insert_str(
+                0,
+                "the volume is at its --storage-limit, which an admin can raise; ",
+            );
+        }
+        TransferError::Backends(reason)
     }
 
     /// Notes a placement in the state directory, so that its shards can be deleted if they are never committed.

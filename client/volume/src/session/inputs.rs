@@ -58,7 +58,8 @@ impl MountInputs {
             records_for_recovery(cluster.as_ref(), &parts.media, &parts.dir, &volume).await?,
         );
         let connector = Arc::clone(&parts.connector);
-        let backends = Arc::new(Backends::new(Arc::clone(&cluster), connector));
+        let backends =
+            Arc::new(Backends::new(Arc::clone(&cluster), connector).for_volume(volume.id));
         // Ask after the records were listed, so that no rollback can lie unnoticed between the volume and its records.
         let (listed, rollback_epoch) = tokio::join!(
             backends.refresh(Duration::ZERO),
@@ -158,10 +159,8 @@ impl MountInputs {
                 .inspect_err(|_| recovered.opened.store.stop())?;
         }
         let cluster = Arc::clone(&parts.cluster);
-        let backends = Arc::new(Backends::new(
-            Arc::clone(&cluster),
-            Arc::clone(&parts.connector),
-        ));
+        let backends = Backends::new(Arc::clone(&cluster), Arc::clone(&parts.connector));
+        let backends = Arc::new(backends.for_volume(parts.volume.id));
         let view = VolumeView {
             volume: Volume {
                 head,

@@ -57,7 +57,10 @@ impl RetentionWatch {
             };
             if asked.elapsed() >= pause {
                 asked = Instant::now();
-                retention = self.ask().await.unwrap_or(retention);
+                // A mount that writes must learn of a new storage limit before it has accepted much.
+                let (answer, ()) =
+                    tokio::join!(self.ask(), self.context.backends.refresh_storage_limit());
+                retention = answer.unwrap_or(retention);
             }
             self.report().await;
         }

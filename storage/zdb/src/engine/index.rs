@@ -136,7 +136,17 @@ pub(super) struct KeyIndex {
     files: BTreeMap<u32, FileUsage>,
     live_keys: u64,
     live_value_bytes: u64,
+    /// Bytes of the live entries of pieces with their frames, by the start of their keys.
+    volume_bytes: BTreeMap<VolumePrefix, u64>,
     history_bytes: u64,
+}
+
+/// The start of a piece's key, which names its volume.
+pub(super) type VolumePrefix = [u8; 18];
+
+fn volume_prefix(key: &[u8]) -> Option<&VolumePrefix> {
+    key.first_chunk()
+        .filter(|_| key.len() == 48 && key.starts_with(b"q1"))
 }
 
 /// Length of the frame of an entry.
@@ -175,6 +185,7 @@ impl KeyIndex {
             files: BTreeMap::new(),
             live_keys: 0,
             live_value_bytes: 0,
+            volume_bytes: BTreeMap::new(),
             history_bytes: 0,
         }
     }
@@ -227,6 +238,9 @@ impl KeyIndex {
         if !entry.deleted {
             self.live_keys += 1;
             self.live_value_bytes += u64::from(entry.value_bytes);
+            if let Some(volume) = volume_prefix(key) {
+                *self.volume_bytes.entry(*volume).or_default() += entry_bytes(key, entry);
+            }
         }
     }
 
@@ -237,6 +251,14 @@ impl KeyIndex {
         if !entry.deleted {
             self.live_keys -= 1;
             self.live_value_bytes -= u64::from(entry.value_bytes);
+            if let Some(volume) = volume_prefix(key)
+                && let Some(bytes) = self.volume_bytes.get_mut(volume)
+            {
+                *bytes -= entry_bytes(key, entry);
+                if *bytes == 0 {
+                    self.volume_bytes.remove(volume);
+                }
+            }
         }
     }
 
@@ -250,6 +272,10 @@ impl KeyIndex {
         self.uncount(key, old);
         self.count(key, new);
         Ok(())
+    }
+
+    pub(super) fn volume_bytes(&self, volume: &VolumePrefix) -> u64 {
+        self.volume_bytes.get(volume).copied().unwrap_or(0)
     }
 
     /// Count a frame in the total bytes of its datafile.

@@ -359,6 +359,12 @@ impl Namespace {
         self.shared.store.state.read().index.live_keys()
     }
 
+    /// Bytes on the disk of all pieces whose keys begin with the prefix of a volume.
+    #[doc(hidden)]
+    pub fn volume_bytes(&self, prefix: &[u8; 18]) -> u64 {
+        self.shared.store.state.read().index.volume_bytes(prefix)
+    }
+
     /// Current usage of the quota and the disk.
     pub fn usage(&self) -> Result<Usage, EngineError> {
         let store = &self.shared.store;

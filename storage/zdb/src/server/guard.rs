@@ -126,6 +126,17 @@ pub trait Guard: Send + Sync {
         namespace: Option<&'a str>,
         access: Access<'a>,
     ) -> BoxFuture<'a, Ruling>;
+
+    /// Works like [`Self::decide`], and also gets the size of the request.
+    #[doc(hidden)]
+    fn decide_with_size<'a>(
+        &'a self,
+        namespace: Option<&'a str>,
+        access: Access<'a>,
+        _bytes: usize,
+    ) -> BoxFuture<'a, Ruling> {
+        self.decide(namespace, access)
+    }
 }
 
 /// Gives each TLS connection its [`Guard`].

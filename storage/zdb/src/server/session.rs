@@ -167,7 +167,9 @@ impl ClientSession {
     async fn ask_guard(&self, command: ZdbCommand, request: &[Bytes]) -> Option<RespValue> {
         let guard = self.guard.as_ref()?;
         let namespace = self.namespace.as_deref().map(Namespace::name);
-        match guard.decide(namespace, Access::of(command, request)).await {
+        let access = Access::of(command, request);
+        let bytes = request.iter().map(Bytes::len).sum();
+        match guard.decide_with_size(namespace, access, bytes).await {
             Ruling::Allow => None,
             Ruling::Deny => Some(self.unauthorized()),
             Ruling::Refuse(text) => Some(RespValue::Error(text.into())),
