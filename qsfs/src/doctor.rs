@@ -161,17 +161,16 @@ async fn check_cluster(
         "versions",
         processes.iter().filter_map(other_version),
     ));
-    let warnings = |of_metad: bool| {
-        let chosen = processes
-            .iter()
-            .filter(move |process| (process.role == "metad") == of_metad);
+    let warnings = |role: &'static str| {
+        let chosen = processes.iter().filter(move |process| process.role == role);
         chosen.flat_map(|process| {
             let warnings = process.warnings.iter();
             warnings.map(|warning| format!("{}: {warning}", process.name))
         })
     };
-    checks.push(check("disks of the agents", warnings(false)));
-    checks.push(check("notifications", warnings(true)));
+    checks.push(check("disks of the agents", warnings("agent")));
+    checks.push(check("notifications", warnings("metad")));
+    checks.push(check("S3 access keys", warnings("mount")));
     Ok(processes)
 }
 

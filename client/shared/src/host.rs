@@ -4,10 +4,12 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use futures::stream::BoxStream;
 use qsfs_fs::store_api::{DataExtent, StoreError};
+use qsfs_types::api::{MetadError, Secret};
 use qsfs_zstor::id::{ClientId, DatafileId, Epoch, VolumeId};
 use qsfs_zstor::key::VolumeKey;
 use std::io;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::watch;
@@ -94,11 +96,28 @@ pub enum AtRiskLimit {
     Bytes(u64),
 }
 
+/// The access rules of a volume's S3 gateways. They are kept outside of the volume, where no snapshot or rollback
+/// reaches them, and no read-only kit reads them.
+#[async_trait]
+pub trait AccessRules: Send + Sync {
+    /// Reads the rules for these subjects. A rule that was not set is empty.
+    async fn get(&self, subjects: &[String]) -> Result<Vec<Secret>, MetadError>;
+
+    /// Sets a rule durably. Returns false if the cluster cannot store it.
+    async fn set(&self, subject: &str, rule: Secret) -> Result<bool, MetadError>;
+}
+
 /// The volume of one shared mount, and its way to the other mounts.
 #[async_trait]
 pub trait SharedHost: Send + Sync + 'static {
     /// Returns the id of the volume and its present key.
     fn key(&self) -> (VolumeId, VolumeKey);
+
+    /// Returns the access rules, unless the volume is being opened again.
+    #[doc(hidden)]
+    fn access_rules(&self) -> Option<Arc<dyn AccessRules>> {
+        None
+    }
 
     /// Returns the time on a clock that never goes back, and that goes on while the machine sleeps.
     fn now(&self) -> Duration;

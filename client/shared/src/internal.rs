@@ -1,6 +1,6 @@
 //! What the other crates of QSFS need from this one. It is not offered to other programs, and may change at any time.
 
-pub use crate::host::{AtRiskLimit, QueueLimits, QueuePlace};
+pub use crate::host::{AccessRules, AtRiskLimit, QueueLimits, QueuePlace};
 pub use crate::mount::{
     Processes, STRANDED_PREFIX, SavedHandle, Subject, SuspendedMount, on_behalf_of,
 };

@@ -10,6 +10,7 @@ mod programs;
 mod publishing;
 mod recalls;
 mod replica;
+mod rewinds;
 mod space_waits;
 mod standing;
 mod suspension;
@@ -132,6 +133,7 @@ pub struct SharedMount {
 struct MountState {
     contact: Contact,
     replica: Replica,
+    rewinds: rewinds::Rewinds,
     /// The locks that the programs of this mount hold.
     locks: LockTable,
     /// Set while this mount leads.
@@ -157,7 +159,9 @@ struct Listener {
 impl OperationListener for Listener {
     fn applying(&self, operation: &Operation, record: &[u8]) {
         if let Some(mount) = self.mount.upgrade() {
-            mount.state.lock().replica.note_unsettled(operation);
+            let mut state = mount.state.lock();
+            state.replica.note_unsettled(operation);
+            state.rewinds.note(operation);
         }
         self.recent.push(operation.sequence, record);
     }
@@ -216,6 +220,15 @@ impl SharedMount {
         stop.run_until_cancelled(serving).await;
         self.end_leadership().await;
         self.update(|state| state.contact.detach());
+    }
+
+    /// Returns the access rules, and a number that rises whenever the volume may have gone back to an earlier state.
+    /// Returns `None` while the volume is opened again.
+    #[doc(hidden)]
+    pub fn access_rules(&self) -> Option<(Arc<dyn crate::host::AccessRules>, u64)> {
+        let applied_sequence = self.filesystem()?.namespace().applied_sequence();
+        let rewinds = self.state.lock().rewinds.count_at(applied_sequence);
+        Some((self.host.access_rules()?, rewinds))
     }
 
     async fn follow_leadership(

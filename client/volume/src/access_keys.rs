@@ -1,14 +1,21 @@
 //! The access keys of a volume's S3 gateways.
 //!
 //! Each key is an extended attribute of the root directory, so it is encrypted and replicated like all files. Its name
-//! begins with `trusted.`, so that only root can read or set it through a mount.
+//! begins with `trusted.`, so that only root can read or set it through a mount. Its secret is *sealed* with an
+//! access rule, which metad gives only to certificates that may write, and which is deleted with the key.
+
+pub(crate) mod stored;
 
 use data_encoding::{BASE32_NOPAD, HEXLOWER};
 use qsfs_fs::filesystem::{Caller, FileSystem, FsError};
-use qsfs_fs::namespace::{Ino, XattrMode};
+use qsfs_fs::namespace::{ApplyError, Ino, XattrMode};
 use qsfs_proto::ErrorKind;
+use qsfs_proto::api::MetadError;
+use qsfs_shared::internal::AccessRules;
 use qsfs_zstor::random::os_random;
 use serde::{Deserialize, Serialize};
+use stored::StoredAccessKey;
+use tokio::task::block_in_place;
 
 const XATTR_PREFIX: &str = "trusted.qsfs.s3.key.";
 /// The greatest number of access keys of a volume. The list of their attributes must fit into 64 KiB.
@@ -31,6 +38,10 @@ pub struct AccessKey {
     pub name: String,
     /// The time of the creation, in ms since the Unix epoch.
     pub created_ms: u64,
+    /// In a list of keys: whether the secret is not sealed, so that every kit of the volume can read it.
+    #[doc(hidden)]
+    #[serde(default)]
+    pub exposed: bool,
 }
 
 impl std::fmt::Debug for AccessKey {
@@ -69,6 +80,9 @@ pub enum AccessKeyError {
     /// The filesystem has failed.
     #[error("cannot use the access keys of the volume: {0}")]
     Filesystem(#[from] FsError),
+    /// The access rules cannot be read or changed.
+    #[error("cannot use the access keys of the volume: {0}")]
+    Metad(#[from] MetadError),
 }
 
 impl AccessKeyError {
@@ -78,6 +92,7 @@ impl AccessKeyError {
             Self::Unknown => ErrorKind::NotFound,
             Self::TooMany => ErrorKind::Other,
             Self::Filesystem(error) => error.kind(),
+            Self::Metad(error) => error.kind(),
         }
     }
 }
@@ -96,14 +111,13 @@ impl AccessKey {
             read_only,
             name,
             created_ms: qsfs_proto::clock::now_ms(),
+            exposed: false,
         }
     }
 
-    /// Reads the key with this id. An attribute that is not a whole key opens nothing.
+    /// Reads the key with this id, if its secret is not sealed.
     pub fn find(filesystem: &FileSystem, id: &str) -> Result<Option<Self>, FsError> {
-        let value = filesystem.namespace().xattr(Ino::ROOT, &xattr_name(id))?;
-        let key = value.and_then(|value| serde_json::from_slice::<Self>(&value).ok());
-        Ok(key.filter(|key| !key.secret.is_empty()))
+        Ok(StoredAccessKey::find(filesystem, id)?.and_then(|stored| stored.open("")))
     }
 
     /// Whether the key may read this bucket.
@@ -115,15 +129,64 @@ impl AccessKey {
 }
 
 impl AccessKeyAction {
-    /// Carries out the action, and returns all keys without their secrets, the oldest first. Blocking.
+    /// Carries out the action in the volume alone: a new key is not sealed, and a restore undoes a removal. Returns all
+    /// keys without their secrets, the oldest first. Blocking.
     pub fn run(&self, filesystem: &FileSystem) -> Result<Vec<AccessKey>, AccessKeyError> {
+        if let Some(stored) = self.target(filesystem)? {
+            self.change_volume(filesystem, &stored)?;
+        }
+        Ok(StoredAccessKey::all(filesystem)?
+            .iter()
+            .map(StoredAccessKey::listed)
+            .collect())
+    }
+
+    /// Carries out the action, and returns the valid keys without their secrets, the oldest first.
+    #[doc(hidden)]
+    pub async fn run_with_rules(
+        &self,
+        filesystem: &FileSystem,
+        rules: &dyn AccessRules,
+    ) -> Result<Vec<AccessKey>, AccessKeyError> {
+        // The rule changes first. After a crash in between, a new key does not exist and a removal can be repeated.
+        if let Some(mut stored) = block_in_place(|| self.target(filesystem))? {
+            match self {
+                Self::Add(_) => stored.seal(rules).await?,
+                _ => stored.revoke(rules).await?,
+            }
+            block_in_place(|| self.change_volume(filesystem, &stored))?;
+        }
+        let all = block_in_place(|| StoredAccessKey::all(filesystem))?;
+        Ok(StoredAccessKey::valid_among(&all, rules).await?)
+    }
+
+    /// Returns the key that the action adds or removes, and refuses an action that is not possible.
+    fn target(&self, filesystem: &FileSystem) -> Result<Option<StoredAccessKey>, AccessKeyError> {
+        Ok(Some(match self {
+            Self::List => return Ok(None),
+            Self::Add(_) if StoredAccessKey::all(filesystem)?.len() >= KEYS_MAX => {
+                return Err(AccessKeyError::TooMany);
+            }
+            Self::Add(key) if StoredAccessKey::find(filesystem, &key.id)?.is_some() => {
+                return Err(FsError::from(ApplyError::Exists).into());
+            }
+            Self::Add(key) => StoredAccessKey::unsealed(key.clone()),
+            Self::Remove(id) => {
+                StoredAccessKey::find(filesystem, id)?.ok_or(AccessKeyError::Unknown)?
+            }
+        }))
+    }
+
+    fn change_volume(
+        &self,
+        filesystem: &FileSystem,
+        stored: &StoredAccessKey,
+    ) -> Result<(), FsError> {
         let caller = Caller::current();
-        let before = list(filesystem)?;
         match self {
-            Self::List => return Ok(before),
-            Self::Add(_) if before.len() >= KEYS_MAX => return Err(AccessKeyError::TooMany),
+            Self::List => {}
             Self::Add(key) => {
-                let value = serde_json::to_vec(key).expect("a key has only texts and numbers");
+                let value = serde_json::to_vec(stored).expect("a key has only texts and numbers");
                 filesystem.setxattr(
                     Ino::ROOT,
                     &xattr_name(&key.id),
@@ -132,28 +195,8 @@ impl AccessKeyAction {
                     caller,
                 )?;
             }
-            Self::Remove(id) if before.iter().all(|key| key.id != *id) => {
-                return Err(AccessKeyError::Unknown);
-            }
             Self::Remove(id) => filesystem.removexattr(Ino::ROOT, &xattr_name(id), caller)?,
         }
-        filesystem.sync()?;
-        Ok(list(filesystem)?)
+        filesystem.sync()
     }
-}
-
-fn list(filesystem: &FileSystem) -> Result<Vec<AccessKey>, FsError> {
-    let mut keys = Vec::new();
-    for name in filesystem.namespace().xattrs(Ino::ROOT)? {
-        if let Some(id) = String::from_utf8_lossy(&name).strip_prefix(XATTR_PREFIX)
-            && let Some(key) = AccessKey::find(filesystem, id)?
-        {
-            keys.push(AccessKey {
-                secret: String::new(),
-                ..key
-            });
-        }
-    }
-    keys.sort_by_key(|key| key.created_ms);
-    Ok(keys)
 }

@@ -10,7 +10,7 @@ use async_trait::async_trait;
 use mount_versions::all_can_replay_joins;
 use qsfs_proto::api::{
     Applied, Backend, BackendFacts, ClusterSettings, FollowerReport, MetadError, Mutation,
-    PlacementAnswer, RESTORED_GRACE_MS, Retention, Volume, VolumeTail,
+    PlacementAnswer, RESTORED_GRACE_MS, Retention, Secret, Volume, VolumeTail,
 };
 use qsfs_proto::client::MetadClient;
 use qsfs_proto::internal::VolumeStorage;
@@ -101,6 +101,16 @@ pub trait Cluster: Send + Sync + 'static {
         Ok(None)
     }
 
+    /// Reads these access rules of a volume. A rule that was not set is empty.
+    #[doc(hidden)]
+    async fn access_rules(
+        &self,
+        _volume: VolumeId,
+        names: Vec<[u8; 16]>,
+    ) -> Result<Vec<Secret>, MetadError> {
+        Ok(vec![Secret(String::new()); names.len()])
+    }
+
     /// Lists all backends.
     async fn backends(&self) -> Result<Vec<Backend>, MetadError>;
     /// Newest measurements of the backends, such as free space.
@@ -150,6 +160,14 @@ pub trait Cluster: Send + Sync + 'static {
 
 #[async_trait]
 impl Cluster for MetadClient {
+    async fn access_rules(
+        &self,
+        volume: VolumeId,
+        names: Vec<[u8; 16]>,
+    ) -> Result<Vec<Secret>, MetadError> {
+        Self::access_rules(self, volume, names).await
+    }
+
     async fn storage_limit(&self, volume: VolumeId) -> Result<Option<VolumeStorage>, MetadError> {
         Ok(self.storage_limits(Some(volume)).await?.pop())
     }

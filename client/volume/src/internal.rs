@@ -2,6 +2,7 @@
 
 pub mod probe;
 
+pub use crate::access_keys::stored::StoredAccessKey;
 pub use crate::compaction::limit::CompactionLimit;
 pub use crate::control::watch::{WatchedChange, WatchedPath, WatchedPaths};
 pub use crate::stranded::queued::stranded_trees;

@@ -10,6 +10,7 @@
 //! checkpoints. A separate task renews the lease (`renewal`). The `role` says whether the session follows or writes. A
 //! session can also begin without the cluster (`offline`). It never continues across a `rollback` of its volume.
 
+mod access_rules;
 mod comparison;
 mod deferred_checkpoint;
 mod disk_watch;
@@ -224,7 +225,7 @@ impl Session {
     }
 
     /// Returns the lease, or `None` if this session is not the writer.
-    fn lease(&self) -> Option<HeldLease> {
+    pub(crate) fn lease(&self) -> Option<HeldLease> {
         self.mount.role.lease()
     }
 

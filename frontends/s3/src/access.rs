@@ -1,5 +1,6 @@
 //! Decides what a request may do, after its signature is verified and before any operation runs.
 
+use crate::access_rules::{rule_of_policy, subject_of};
 use crate::guard;
 use crate::key::ObjectPath;
 use crate::metadata::StoredObject;
@@ -54,8 +55,25 @@ impl VerifiedRequest {
 
 impl ObjectStore {
     /// Whether the bucket has the ACL `public-read`.
-    pub(crate) async fn is_public(&self, bucket: Ino) -> S3Result<bool> {
-        Ok(self.xattr(bucket, PUBLIC_XATTR).await? == Some(true))
+    pub(crate) async fn is_public(&self, bucket: &Attributes) -> S3Result<bool> {
+        if self.xattr(bucket.ino, PUBLIC_XATTR).await? != Some(true) {
+            return Ok(false);
+        }
+        let allow = |rule: &str| rule.is_empty().then_some(());
+        Ok(self
+            .allowed(subject_of(bucket, PUBLIC_XATTR), allow)
+            .await?
+            .is_some())
+    }
+
+    /// Returns the policy of a bucket, unless a restore has brought back one that was replaced or deleted.
+    pub(crate) async fn policy_text(&self, bucket: &Attributes) -> S3Result<Option<String>> {
+        let Some(text) = self.xattr::<String>(bucket.ino, POLICY_XATTR).await? else {
+            return Ok(None);
+        };
+        let allow =
+            |rule: &str| (rule.is_empty() || rule == rule_of_policy(&text)).then(|| text.clone());
+        self.allowed(subject_of(bucket, POLICY_XATTR), allow).await
     }
 
     /// Whether the object has the ACL `public-read`.
@@ -72,7 +90,7 @@ impl ObjectStore {
         &self,
         (name, bucket): (&str, &Attributes),
     ) -> S3Result<Option<BucketPolicy>> {
-        let text: Option<String> = self.xattr(bucket.ino, POLICY_XATTR).await?;
+        let text = self.policy_text(bucket).await?;
         Ok(text.map(|text| BucketPolicy::parse(name, &text).unwrap_or_default()))
     }
 
@@ -82,7 +100,7 @@ impl ObjectStore {
         action: PublicAction,
         key: &str,
     ) -> S3Result<bool> {
-        Ok(self.is_public(bucket.1.ino).await?
+        Ok(self.is_public(bucket.1).await?
             || self
                 .policy(bucket)
                 .await?

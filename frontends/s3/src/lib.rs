@@ -11,6 +11,7 @@
 //! [`Gateway`] is the entry point. `docs/internals/s3.md` explains the mapping.
 
 mod access;
+mod access_rules;
 mod allowance;
 mod api;
 mod checksum;

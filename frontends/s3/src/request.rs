@@ -16,6 +16,7 @@ use parking_lot::Mutex;
 use qsfs_fs::namespace::{Ino, Time};
 use qsfs_shared::internal::{Subject, VolumeCalls};
 use qsfs_volume::access_keys::AccessKey;
+use qsfs_volume::internal::StoredAccessKey;
 use s3s::path::S3Path;
 use s3s::{Body, HttpRequest, S3Error, S3Result, s3_error};
 use std::sync::{Arc, OnceLock};
@@ -80,12 +81,19 @@ impl ObjectStore {
         &self,
         signature: Signature,
     ) -> S3Result<(AccessKey, Option<ChunkSignatures>)> {
-        let find = |filesystem: &_| AccessKey::find(filesystem, &signature.key_id);
+        let find = |filesystem: &_| StoredAccessKey::find(filesystem, &signature.key_id);
         let key = self
             .mount
             .look_at(Some(Subject::File(Ino::ROOT)), find)
             .await;
-        let key = key.map_err(from_volume)?.ok_or_else(|| {
+        let key = match key.map_err(from_volume)? {
+            Some(stored) => {
+                self.allowed(stored.subject(), |rule| stored.open(rule))
+                    .await?
+            }
+            None => None,
+        };
+        let key = key.ok_or_else(|| {
             s3_error!(
                 InvalidAccessKeyId,
                 "The volume has no such access key; see `qsfs s3 key list`."

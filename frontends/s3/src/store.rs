@@ -9,6 +9,7 @@ mod tests;
 pub(crate) mod uploads;
 
 use crate::access::PUBLIC_OBJECT_XATTR;
+use crate::access_rules::RememberedRules;
 use crate::conditions::Conditions;
 use crate::error::from_volume;
 use crate::key::ObjectPath;
@@ -46,6 +47,7 @@ const ROOT_NAMES_AT_ONCE: usize = 1000;
 #[derive(Clone)]
 pub(crate) struct ObjectStore<V = Arc<SharedMount>> {
     pub(crate) mount: V,
+    pub(crate) rules: Arc<RememberedRules>,
     /// One permit for each free byte of [`ROOM_BYTES`].
     room: Arc<Semaphore>,
     /// For each bucket that has a quota and uploads.
@@ -111,6 +113,7 @@ impl<V: VolumeCalls> ObjectStore<V> {
             mount,
             room: Arc::new(Semaphore::new(ROOM_BYTES)),
             counted_uploads: Arc::default(),
+            rules: Arc::default(),
         }
     }
 

@@ -9,6 +9,7 @@ use clap::Subcommand;
 use qsfs_admin::internal::ParseError;
 use qsfs_volume::access_keys::{AccessKey, AccessKeyAction};
 use qsfs_volume::control::requests;
+use qsfs_volume::session::Session;
 use std::path::Path;
 
 #[derive(Debug, Subcommand)]
@@ -74,12 +75,21 @@ pub(super) async fn run(command: AccessKeyCommand, cluster: Option<&Path>) -> an
             name,
             json,
         } => {
-            let key = AccessKey::generate(
+            let mut key = AccessKey::generate(
                 name.unwrap_or_default(),
                 (!all_buckets).then_some(bucket),
                 read_only,
             );
-            carry_out(&volume, cluster, AccessKeyAction::Add(key.clone())).await?;
+            let all = carry_out(&volume, cluster, AccessKeyAction::Add(key.clone())).await?;
+            key.exposed = all
+                .iter()
+                .any(|listed| listed.id == key.id && listed.exposed);
+            if key.exposed {
+                notice(
+                    "warning: read-only kits can read this secret, because metad could not seal it; replace the key \
+                     when all metadata nodes run version 0.8.0 or later",
+                );
+            }
             if json {
                 return print_json("key", &key);
             }
@@ -116,7 +126,8 @@ async fn carry_out(
         return Ok(mount.call(requests::AccessKeys { action }).await?);
     }
     let read_only = action == AccessKeyAction::List;
-    let keys = volume.session(cluster, read_only, async |session| action.run(&session.filesystem)).await.context(
+    let run = async |session: &Session| action.run_with_rules(&session.filesystem, session).await;
+    let keys = volume.session(cluster, read_only, run).await.context(
         "no gateway or mount of the volume was found on this machine (give the --state-dir of a gateway), and the \
          volume cannot be opened",
     )?;

@@ -221,10 +221,9 @@ impl ControlHandler {
     }
 
     async fn access_keys(&self, action: AccessKeyAction) -> Result<Answer, Refusal> {
-        let filesystem = Arc::clone(&self.session.filesystem);
-        let keys = tokio::task::spawn_blocking(move || action.run(&filesystem)).await;
-        let keys = keys
-            .map_err(failed)?
+        let keys = action
+            .run_with_rules(&self.session.filesystem, &*self.session)
+            .await
             .map_err(|error| Refusal::new("FAILED", error.kind(), error))?;
         Ok(Answer::AccessKeys { keys })
     }

@@ -1,5 +1,6 @@
 //! Sets the gauges of the mount, and reports its requests to metad for `qsfs top`.
 
+use crate::access_keys::stored::StoredAccessKey;
 use crate::cluster::reported_reads;
 use crate::session::Session;
 use qsfs_metrics::gauges;
@@ -26,7 +27,9 @@ impl MountReporter {
     pub(super) async fn run(self, session: Arc<Session>) {
         // The newest report that metad has got, and when it was sent.
         let mut delivered: Option<(ProcessReport, Instant)> = None;
+        let mut exposed_keys = ExposedKeys::default();
         loop {
+            exposed_keys.update(&session).await;
             let session = Arc::clone(&session);
             let mut being_read = session.filesystem.snapshots_being_read();
             // The writer need not spare the snapshots of a retained state.
@@ -50,6 +53,7 @@ impl MountReporter {
             gauges::MOUNT_LOSS_WINDOW_SECONDS.set_ratio(volume, window_ms as f64 / 1_000.0);
             gauges::MOUNT_TAIL_BYTES.set(volume, state.tail.map_or(0, |tail| tail.stored_bytes));
             let mut report = ProcessReport {
+                warnings: Vec::from_iter(exposed_keys.warning(&state.volume)),
                 shared: state.shared,
                 volume: state.volume,
                 kit: self.kit.clone(),
@@ -77,6 +81,42 @@ impl MountReporter {
             }
             tokio::time::sleep(REPORT_INTERVAL).await;
         }
+    }
+}
+
+/// The S3 access keys that may write although every kit can read their secrets, for `qsfs doctor`.
+#[derive(Default)]
+struct ExposedKeys {
+    /// The keys of the volume when `ids` were found.
+    stored: Vec<StoredAccessKey>,
+    ids: Vec<String>,
+}
+
+impl ExposedKeys {
+    /// Only the writer looks, and it asks metad only when the keys have changed.
+    async fn update(&mut self, session: &Session) {
+        if session.lease().is_none() {
+            *self = Self::default();
+            return;
+        }
+        let filesystem = Arc::clone(&session.filesystem);
+        let reading = tokio::task::spawn_blocking(move || StoredAccessKey::all(&filesystem));
+        if let Ok(Ok(stored)) = reading.await
+            && stored != self.stored
+            && let Ok(valid) = StoredAccessKey::valid_among(&stored, session).await
+        {
+            let exposed = valid
+                .into_iter()
+                .filter(|key| key.exposed && !key.read_only);
+            self.ids = exposed.map(|key| key.id).collect();
+            self.stored = stored;
+        }
+    }
+
+    fn warning(&self, volume: &str) -> Option<String> {
+        (!self.ids.is_empty()).then(|| format!(
+                "a read-only kit of volume {volume} can read the secrets of {}; replace them with `qsfs s3 key create` \
+                 and `qsfs s3 key rm`", self.ids.join(", ")))
     }
 }
 

@@ -3,6 +3,7 @@
 use super::unset::missing;
 use super::{OWNER, S3Answer, answer, done, owner, sent};
 use crate::access::{PUBLIC_OBJECT_XATTR, PUBLIC_XATTR};
+use crate::access_rules::PRIVATE;
 use crate::error::{custom, not_offered};
 use crate::metadata::{ObjectSettings, request_tags};
 use crate::request::VerifiedRequest;
@@ -153,7 +154,7 @@ pub(super) async fn get_bucket_acl(
 ) -> S3Answer<dto::GetBucketAclOutput> {
     let bucket = store.bucket(&request.input.bucket).await?;
     answer(dto::GetBucketAclOutput {
-        grants: grants(store.is_public(bucket.ino).await?),
+        grants: grants(store.is_public(&bucket).await?),
         owner: Some(owner()),
     })
 }
@@ -165,6 +166,9 @@ pub(super) async fn put_bucket_acl(
     let bucket = store.bucket(&request.input.bucket).await?;
     let listed = request.input.access_control_policy.as_ref();
     let is_public = makes_public(store, bucket.ino, sent(&request), listed).await?;
+    store
+        .set_rule(&bucket, PUBLIC_XATTR, if is_public { "" } else { PRIVATE })
+        .await?;
     store.set_xattr(&bucket, PUBLIC_XATTR, &is_public).await?;
     done()
 }
@@ -177,7 +181,7 @@ pub(super) async fn get_object_acl(
         .object(&request.input.bucket, &request.input.key)
         .await?;
     let is_public =
-        store.is_public(place.root.ino).await? || store.is_public_object(&place, &object).await?;
+        store.is_public(&place.root).await? || store.is_public_object(&place, &object).await?;
     answer(dto::GetObjectAclOutput {
         grants: grants(is_public),
         owner: Some(owner()),
@@ -201,7 +205,7 @@ pub(super) async fn put_object_acl(
     } else if sent(&request)
         .header("x-amz-acl")
         .is_none_or(|acl| acl == "private")
-        && store.is_public(place.root.ino).await?
+        && store.is_public(&place.root).await?
     {
         return Err(not_offered(
             "private objects in a public bucket; make the bucket private",

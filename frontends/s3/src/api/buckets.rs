@@ -89,7 +89,7 @@ pub(super) async fn create_bucket(
                     "The volume has a file with this name."
                 ));
             };
-            if store.is_public(bucket.ino).await? != is_public {
+            if store.is_public(&bucket).await? != is_public {
                 return Err(s3_error!(
                     BucketAlreadyOwnedByYou,
                     "The bucket exists, and has another ACL."

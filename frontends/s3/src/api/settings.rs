@@ -3,6 +3,7 @@
 use super::unset::missing;
 use super::{S3Answer, answer, done};
 use crate::access::POLICY_XATTR;
+use crate::access_rules::{PRIVATE, rule_of_policy};
 use crate::cors::{self, CORS_XATTR};
 use crate::lifecycle::{LIFECYCLE_XATTR, Lifecycle};
 use crate::metadata::{OBJECT_TAGS_MAX, TAGS_XATTR, TextMap, checked_tags};
@@ -24,7 +25,7 @@ pub(super) async fn get_bucket_policy(
     request: S3Request<dto::GetBucketPolicyInput>,
 ) -> S3Answer<dto::GetBucketPolicyOutput> {
     let bucket = store.bucket(&request.input.bucket).await?;
-    match store.xattr(bucket.ino, POLICY_XATTR).await? {
+    match store.policy_text(&bucket).await? {
         None => missing("NoSuchBucketPolicy"),
         policy => answer(dto::GetBucketPolicyOutput { policy }),
     }
@@ -52,6 +53,9 @@ pub(super) async fn put_bucket_policy(
     let bucket = store.bucket(&input.bucket).await?;
     BucketPolicy::parse(&input.bucket, &input.policy)?;
     store
+        .set_rule(&bucket, POLICY_XATTR, &rule_of_policy(&input.policy))
+        .await?;
+    store
         .set_xattr(&bucket, POLICY_XATTR, &input.policy)
         .await?;
     done()
@@ -61,7 +65,10 @@ pub(super) async fn delete_bucket_policy(
     store: &ObjectStore,
     request: S3Request<dto::DeleteBucketPolicyInput>,
 ) -> S3Answer<dto::DeleteBucketPolicyOutput> {
-    remove_setting(store, &request.input.bucket, POLICY_XATTR).await
+    let bucket = store.bucket(&request.input.bucket).await?;
+    store.set_rule(&bucket, POLICY_XATTR, PRIVATE).await?;
+    store.remove_xattr(&bucket, POLICY_XATTR).await?;
+    done()
 }
 
 pub(super) async fn get_bucket_lifecycle_configuration(

@@ -43,6 +43,7 @@ enum GatewayEnd {
 /// What an event has left in the volume that only a gateway shows.
 pub(super) struct GatewayLeftovers {
     key: S3Credentials,
+    is_key_removed: bool,
     /// It has one part, with the bytes of `part_seed`.
     upload: StartedUpload,
     part_seed: u64,
@@ -66,8 +67,7 @@ impl MixedSoak {
         self.mount_shared(self.writer)?;
         self.use_up_leftovers(&other)?;
 
-        let created = self.key_command(&other, "create", &format!("--bucket {BUCKET} --json"));
-        let key = S3Credentials::from_output(created);
+        let key = self.create_key(&other);
         let client = leading.client(&key);
         client.put(&name(BUCKET), &[]).ok();
         self.volume.model.tree.create_directory(BUCKET);
@@ -89,6 +89,7 @@ impl MixedSoak {
         self.history.record(&self.volume.model);
         let leftovers = GatewayLeftovers {
             key,
+            is_key_removed: false,
             upload,
             part_seed,
             etags: self.compare_bucket(&client)?,
@@ -120,6 +121,14 @@ impl MixedSoak {
         let mut command = self.cluster().binary().command();
         command.args(self.words(line));
         GatewayProcess::spawn(command, &self.cluster().data().join(machine))
+    }
+
+    fn create_key(&self, gateway: &GatewayProcess) -> S3Credentials {
+        S3Credentials::from_output(self.key_command(
+            gateway,
+            "create",
+            &format!("--bucket {BUCKET} --json"),
+        ))
     }
 
     fn key_command(&self, gateway: &GatewayProcess, verb: &str, options: &str) -> CommandOutput {
@@ -215,7 +224,12 @@ impl MixedSoak {
                 "  the objects, the upload and the key of event {event} are checked"
             ));
             let left = &self.gateway_leftovers[&event];
-            let client = gateway.client(&left.key);
+            // A restore brings back the bucket, but not a key that was removed.
+            let key = match left.is_key_removed {
+                true => &self.create_key(gateway),
+                false => &left.key,
+            };
+            let client = gateway.client(key);
             let etags = self.compare_bucket(&client)?;
             ensure!(
                 etags == left.etags,
@@ -243,7 +257,10 @@ impl MixedSoak {
                 client.delete(&format!("{BUCKET}/{key}")).ok();
             }
             client.delete(&name(BUCKET)).ok();
-            self.key_command(gateway, "rm", &left.key.id).ok();
+            self.key_command(gateway, "rm", &key.id).ok();
+            self.gateway_leftovers
+                .entry(event)
+                .and_modify(|left| left.is_key_removed = true);
             self.volume.model.tree.remove_directory(BUCKET);
             self.history.record(&self.volume.model);
         }

@@ -17,7 +17,7 @@ use parking_lot::{Mutex, RwLock};
 use qsfs_fs::store_api::StoreError;
 use qsfs_link::{Class, scheduler};
 use qsfs_proto::identity::LiveIdentity;
-use qsfs_shared::internal::{AtRiskLimit, QueueLimits, QueuePlace};
+use qsfs_shared::internal::{AccessRules, AtRiskLimit, QueueLimits, QueuePlace};
 use qsfs_shared::{ByteStream, DatafileState, Lane, Leadership, SharedHost, StagedData};
 use qsfs_zstor::id::{ClientId, DatafileId, Epoch, VolumeId};
 use qsfs_zstor::key::VolumeKey;
@@ -134,6 +134,10 @@ impl SharedHost for VolumeHost {
             self.volume,
             key.unwrap_or_else(|| self.last_key.lock().clone()),
         )
+    }
+
+    fn access_rules(&self) -> Option<Arc<dyn AccessRules>> {
+        Some(self.session()?)
     }
 
     fn now(&self) -> Duration {

@@ -1,0 +1,59 @@
+//! Keeps the access rules of S3 gateways in metad.
+
+use super::Session;
+use crate::lease::ACQUIRE_DEADLINE;
+use async_trait::async_trait;
+use qsfs_proto::api::{MetadError, Mutation, Secret};
+use qsfs_shared::internal::AccessRules;
+
+const NAME_CONTEXT: &str = "QSFS 2026-12-30 v1 name of an access rule";
+
+impl Session {
+    /// A certificate without the key of the volume can name no rule. The first key is in every kit, whatever was
+    /// rotated or rolled back.
+    fn rule_name(&self, subject: &str) -> [u8; 16] {
+        let first_key = self
+            .context
+            .key
+            .lock()
+            .generations()
+            .next()
+            .expect("a volume has a key");
+        let mut hasher = blake3::Hasher::new_derive_key(NAME_CONTEXT);
+        hasher.update(first_key.expose()).update(subject.as_bytes());
+        let mut name = [0; 16];
+        hasher.finalize_xof().fill(&mut name);
+        name
+    }
+}
+
+#[async_trait]
+impl AccessRules for Session {
+    async fn get(&self, subjects: &[String]) -> Result<Vec<Secret>, MetadError> {
+        if subjects.is_empty() {
+            return Ok(Vec::new());
+        }
+        let names = subjects.iter().map(|subject| self.rule_name(subject));
+        self.context
+            .cluster
+            .access_rules(self.volume.id, names.collect())
+            .await
+    }
+
+    async fn set(&self, subject: &str, value: Secret) -> Result<bool, MetadError> {
+        let set = Mutation::SetAccessRule {
+            volume: self.volume.id,
+            name: self.rule_name(subject),
+            value,
+        };
+        match self.context.cluster.mutate(set, ACQUIRE_DEADLINE).await {
+            Ok(_) => Ok(true),
+            // Neither an older metad nor the limit on rules may keep anybody from ending an access.
+            Err(error @ (MetadError::Invalid(_) | MetadError::Denied(_))) => {
+                tracing::warn!(subject, %error, "this change of S3 access is only in the volume; a restore undoes it");
+                Ok(false)
+            }
+            Err(error) => Err(error),
+        }
+    }
+}
