@@ -22,6 +22,8 @@ const RETRY_PAUSE: Duration = Duration::from_secs(60);
 const BETTER_PERCENT: u64 = 150;
 /// All links from 50 Mbit/s on count as equal, because a short measurement of a fast link says little.
 const FAST_BYTES_PER_S: u64 = 6_250_000;
+/// So do all links up to 2 Mbit/s, on which a few lost packets decide the measurement.
+const SLOW_BYTES_PER_S: u64 = 250_000;
 
 impl LeadOffer {
     /// Whether a mount with this offer should lead in the place of a mount with the other.
@@ -30,7 +32,7 @@ impl LeadOffer {
             (Self::Never, _) => false,
             (_, Self::Never) => true,
             (Self::Uplink(own), Self::Uplink(other)) => {
-                own.min(FAST_BYTES_PER_S) * 100 / BETTER_PERCENT > other
+                own.min(FAST_BYTES_PER_S) * 100 / BETTER_PERCENT > other.max(SLOW_BYTES_PER_S)
             }
             _ => false,
         }
