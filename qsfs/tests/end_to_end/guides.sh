@@ -13,6 +13,7 @@ followed=(
   install monitoring        # packaging/test/machines
   kubernetes                # packaging/test/kubernetes
   network                   # nat.rs
+  replace-authority         # authority.rs
 )
 
 # commands FILE: prints the lines of its shell blocks that call qsfs.
