@@ -39,6 +39,12 @@ impl LabCluster {
     /// # Panics
     /// If a step fails.
     pub fn start(program: &Path, network: LabNetwork) -> Self {
+        Self::start_with(program, network, "")
+    }
+
+    /// Works like [`Self::start`], with these options of `qsfs metad bootstrap`.
+    #[doc(hidden)]
+    pub fn start_with(program: &Path, network: LabNetwork, options: &str) -> Self {
         let daemons = Daemons::new(program);
         let tmpfs = Some("tmpfs");
         let size = Some("size=1t");
@@ -51,7 +57,7 @@ impl LabCluster {
         for &host in LabHost::SITES.iter().chain(cluster.network.clients()) {
             fs::create_dir(cluster.home(host)).expect("a directory can be made");
         }
-        cluster.set_up();
+        cluster.set_up(options);
         cluster
     }
 
@@ -70,9 +76,12 @@ impl LabCluster {
         format!("--location {location} --data {daemon} --no-serve {addresses}")
     }
 
-    fn set_up(&self) {
+    fn set_up(&self, options: &str) {
         let first = LabHost::Ams;
-        let bootstrap = format!("metad bootstrap {}", self.node_options(first, "metad"));
+        let bootstrap = format!(
+            "metad bootstrap {options} {}",
+            self.node_options(first, "metad")
+        );
         self.qsfs(first, &bootstrap).ok();
         self.serve(first, "metad");
         self.join_metad(LabHost::Par);

@@ -215,8 +215,11 @@ impl MixedSoak {
 
     /// Replaces the mount of the dev cluster by those of the machines.
     fn begin(&mut self) -> anyhow::Result<()> {
-        self.qsfs(format_args!("volume set {} --fsync remote", self.name))
-            .ok();
+        self.qsfs(format_args!(
+            "volume set {} --fsync remote --storage-limit 8GiB",
+            self.name
+        ))
+        .ok();
         self.cluster().kill(&["mount"]);
         process::unmount_lazily(self.cluster().mount());
         fs::remove_dir(self.cluster().mount())?;

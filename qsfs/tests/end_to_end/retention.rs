@@ -1,6 +1,6 @@
 //! Retention against a client that has root, the recovery kit and the admin's file.
 
-mod intruder;
+pub(crate) mod intruder;
 mod ransomware;
 
 use crate::filled_cluster::{FilledCluster, assert_has};

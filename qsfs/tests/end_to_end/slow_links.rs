@@ -359,3 +359,41 @@ fn a_directory_stays_local_through_a_long_fsync() {
     });
     assert_ratio("received per byte", sent.sent_to(C1), 48 * MB, 0.0, 0.02);
 }
+
+#[test]
+fn elections_and_failovers_work_with_ml_dsa_over_the_worst_link() {
+    if !lab::is_inside("slow_links::elections_and_failovers_work_with_ml_dsa_over_the_worst_link") {
+        return;
+    }
+    let profile = "home,up=2,down=2,rtt=600,buffer=2000,loss=2"
+        .parse()
+        .unwrap();
+    let network = LabNetwork::new(&profile, AddressPlan::Ipv4);
+    let cluster = LabCluster::start_with(Path::new(PROGRAM), network, "--signatures ml-dsa");
+    cluster.create_volume("v", "--storage-limit 1GiB");
+    let file = cluster.noise("file", MB / 2);
+    let writer = cluster.mount(C1, "v", "");
+    writer.copy(&file);
+    writer.sync();
+    let standby = cluster.mount(C2, "v", "--standby");
+    lead_from_ams(&cluster);
+
+    let began = std::time::Instant::now();
+    cluster.kill_daemon(Ams, "metad");
+    cluster.wait("another leader", || {
+        let leader = cluster.status(C2)?.quorum.leader;
+        holds(!["", Ams.name()].contains(&leader.as_str()), leader)
+    });
+    println!(
+        "the status shows another leader after {:?}",
+        began.elapsed()
+    );
+    let began = std::time::Instant::now();
+    cluster.lose(C1);
+    cluster.wait("the standby to write", || {
+        fs::write(standby.path_of("next"), "text").map_err(|error| error.to_string())
+    });
+    println!("the standby writes after {:?}", began.elapsed());
+    standby.sync();
+    standby.compare(&file);
+}

@@ -79,6 +79,8 @@ pub enum SoakEvent {
     Away,
     /// A file is written in small parts while compaction is paused, and compaction then joins its extents
     Join,
+    /// The certificate authority is replaced, and all machines follow
+    Authority,
 }
 
 impl SoakEvent {
@@ -158,6 +160,7 @@ impl SoakEvent {
             Self::Age => soak.push_until_checkpoint(),
             Self::Join => soak.join_extents(),
             Self::Away => soak.carry_location_away(),
+            Self::Authority => soak.replace_authority(),
         }
     }
 }

@@ -3,6 +3,7 @@
 use super::history::StateNumber;
 use super::machine::{MountMode, copy_directory, open_log};
 use super::{FOLLOWER, MixedSoak, USUAL_GRACE};
+use crate::daemons::printed_tokens;
 use crate::wait::{holds, wait_for};
 use anyhow::Context as _;
 use rand::Rng as _;
@@ -155,6 +156,59 @@ impl MixedSoak {
         self.finish_restore(self.writer)
     }
 
+    /// The agents and mounts keep running, and the first node may lack the last commits.
+    pub(super) fn replace_authority(&mut self) -> anyhow::Result<()> {
+        use Interlude::{Nothing, Policy, Rotation};
+        let writer = self.writer;
+        let interlude = self.choose(&[Nothing, Rotation, Policy]);
+        self.work_after_backup(interlude)?;
+        let signatures = self.choose(&["ecdsa", "ml-dsa"]);
+        self.say(format_args!(
+            "  the authority is replaced by one with {signatures}"
+        ));
+        self.kill_metads()?;
+        let machine = |number| {
+            format!("--data ~/dev/metad-{number}/data --data ~/dev/agent-loc{number}-1/data")
+        };
+        let replace = format_args!(
+            "certificate replace-authority {} --signatures {signatures} --apply",
+            machine(1)
+        );
+        let printed = self.qsfs(replace).ok().stdout;
+        self.cluster().start_again(&METADS[..1]);
+        self.excuse_all("a new authority");
+        for (number, token) in (2..=3).zip(printed_tokens(printed.lines(), "metad")) {
+            fs::write(self.path("~/token"), token)?;
+            self.qsfs(format_args!(
+                "certificate follow {} --token-file ~/token",
+                machine(number)
+            ))
+            .ok();
+        }
+        self.cluster().start_again(&METADS[1..]);
+        self.wait_status("all nodes to vote", |status| status.quorum.voters == 3);
+        let kit = format!("~/{}.kit", self.begun.elapsed().as_millis());
+        self.qsfs(format_args!(
+            "key export-kit {} --from {} --kit {kit}",
+            self.name, self.kit
+        ))
+        .ok();
+        self.kit = kit;
+        self.check_after_restore(writer)?;
+        for location in 1..=3 {
+            self.qsfs(format_args!("heal back loc{location}")).ok();
+        }
+        Ok(())
+    }
+
+    fn kill_metads(&mut self) -> anyhow::Result<()> {
+        self.cluster().kill(&METADS);
+        for mut node in self.joined.drain(..) {
+            node.wait()?;
+        }
+        Ok(())
+    }
+
     fn restore_for_writer(&mut self, command: &str) -> anyhow::Result<()> {
         let writer = self.writer;
         let dies = self.random.random_ratio(1, 3);
@@ -232,10 +286,7 @@ impl MixedSoak {
     /// Destroys all metadata nodes, and makes the first one anew with this command.
     fn replace_metads(&mut self, command: &str) -> anyhow::Result<()> {
         self.say(format_args!("  all metadata nodes are lost: {command}"));
-        self.cluster().kill(&METADS);
-        for mut node in self.joined.drain(..) {
-            node.wait()?;
-        }
+        self.kill_metads()?;
         for name in METADS {
             fs::remove_dir_all(self.path(&format!("~/dev/{name}/data")))?;
         }
@@ -274,6 +325,10 @@ impl MixedSoak {
             self.wait_status("a node to vote", |status| status.quorum.voters == voters);
         }
         self.set_grace(USUAL_GRACE);
+        self.check_after_restore(writer)
+    }
+
+    fn check_after_restore(&mut self, writer: usize) -> anyhow::Result<()> {
         self.qsfs_patiently("cache evict ~/mnt --all");
         self.expect_writer(writer)?;
         self.expect_no_loss()?;

@@ -300,6 +300,28 @@ impl Target {
     }
 }
 
+/// Returns one call of every kind, aimed at the first volume of a cluster.
+pub(crate) async fn every_call(admin: &MetadClient) -> (Vec<Mutation>, Vec<Query>) {
+    let volume = admin.volumes().await.unwrap().remove(0);
+    let records = admin
+        .list_records(volume.id, None, DatafileId(0), 1)
+        .await
+        .unwrap();
+    let target = Target {
+        volume,
+        record: records[0].clone(),
+        records,
+        backend: admin.backends().await.unwrap().remove(0),
+        settings: admin.settings().await.unwrap(),
+        state: 1,
+        noise: [1; 32],
+    };
+    (
+        target.mutations().into_iter().map(|call| call.0).collect(),
+        target.queries().into_iter().map(|call| call.0).collect(),
+    )
+}
+
 /// A call, by its position in its list.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Call {

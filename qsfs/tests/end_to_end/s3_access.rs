@@ -1,0 +1,161 @@
+//! What a read-only kit learns of access keys, and what a restore or a rollback does to accesses that were ended.
+
+use crate::filled_cluster::assert_has;
+use crate::harness::patient_cluster;
+use qsfs_jepsen_tests::binary::tool;
+use qsfs_jepsen_tests::s3::{GatewayProcess, S3Credentials};
+use qsfs_jepsen_tests::wait::holds;
+use qsfs_jepsen_tests::{DevCluster, wait_for, wait_for_success};
+use qsfs_proto::api::MetadError;
+use qsfs_volume::kit::RecoveryKit;
+use qsfs_zstor::id::ClientId;
+use rustix::fs::XattrFlags;
+use serde_json::json;
+
+const POLICY: &[u8] = br#"{"Statement":[{"Effect":"Allow","Principal":"*","Action":"s3:GetObject",
+    "Resource":"arn:aws:s3:::by-policy/*"}]}"#;
+
+fn xattr_of(key: &S3Credentials) -> String {
+    format!("trusted.qsfs.s3.key.{}", key.id)
+}
+
+/// Stores a key as release 0.7.0 did.
+fn add_released_key(cluster: &DevCluster) -> S3Credentials {
+    let stored = json!({
+        "id": "QSFSRELEASED", "secret": "in-plain-text", "buckets": null, "read_only": false, "name": "",
+        "created_ms": 1,
+    });
+    let key = serde_json::from_value(stored.clone()).unwrap();
+    rustix::fs::setxattr(
+        cluster.mount(),
+        xattr_of(&key),
+        stored.to_string().as_bytes(),
+        XattrFlags::CREATE,
+    )
+    .unwrap();
+    key
+}
+
+fn assert_hidden_from_readers(cluster: &DevCluster, key: &S3Credentials) {
+    cluster
+        .run("key export-kit dev --from ~/dev/volume.kit --read-only --kit ~/reader.kit")
+        .ok();
+    let dir = cluster.scratch("read");
+    cluster
+        .run("mount dev ~/read -o ro --kit ~/reader.kit --state-dir ~/reader")
+        .ok();
+    let mut value = [0; 1_024];
+    let length = wait_for("the key", || {
+        rustix::fs::getxattr(&dir, xattr_of(key), &mut value)
+    });
+    assert!(!String::from_utf8_lossy(&value[..length]).contains(&key.secret));
+    cluster.run("umount ~/read").ok();
+    let kit = RecoveryKit::load(&cluster.base().join("reader.kit")).unwrap();
+    let reader = kit
+        .context()
+        .client(ClientId::random(&mut rand::rng()))
+        .unwrap();
+    let rules = tokio::runtime::Runtime::new()
+        .unwrap()
+        .block_on(reader.access_rules(kit.volume_id, vec![[0; 16]]));
+    assert!(matches!(rules, Err(MetadError::Denied(_))), "{rules:?}");
+}
+
+#[test]
+fn readers_learn_no_secret_and_no_ended_access_comes_back() {
+    let Some(cluster) =
+        patient_cluster("--locations 3 --backends 1 --policy 2+1 --signatures ml-dsa")
+    else {
+        return;
+    };
+    cluster.run("volume set dev --retain 12m").ok();
+    let released = add_released_key(&cluster);
+    wait_for("doctor to name the key", || {
+        let said = cluster.run("doctor").stdout;
+        holds(said.contains(&released.id), said)
+    });
+    cluster.run("umount ~/mnt").ok();
+    let mut gateway = GatewayProcess::start(&cluster, "gateway", &[]);
+    let [kept, removed] = [(); 2].map(|()| gateway.create_key(&cluster, &["--all-buckets"]));
+    let owner = gateway.client(&kept);
+    for bucket in ["by-acl", "by-policy", "public"] {
+        let acl = if bucket == "by-policy" {
+            "private"
+        } else {
+            "public-read"
+        };
+        owner
+            .request("PUT", bucket, &[("x-amz-acl", acl)], &[])
+            .ok();
+        owner.put(&format!("{bucket}/object"), b"text").ok();
+    }
+    owner.put("by-policy?policy", POLICY).ok();
+    let accesses = |gateway: &GatewayProcess| {
+        let keys = [&kept, &removed, &released]
+            .map(|key| gateway.client(key).get("by-policy").status == 200);
+        let buckets = ["public", "by-acl", "by-policy"].map(|bucket| {
+            let url = format!("{}/{bucket}/object", gateway.url);
+            tool(cluster.base(), "curl", &["-s", "--noproxy", "*", &url]).stdout == "text"
+        });
+        [keys, buckets]
+    };
+    assert_eq!(accesses(&gateway), [[true; 3]; 2]);
+    assert_hidden_from_readers(&cluster, &kept);
+    cluster
+        .run("mount dev ~/mnt --shared --kit ~/dev/volume.kit --state-dir ~/shared")
+        .ok();
+    cluster.run("snapshot create ~/mnt open").ok();
+    cluster.sync();
+    let kit = RecoveryKit::load(&cluster.data().join("volume.kit")).unwrap();
+    let metad = kit
+        .context()
+        .client(ClientId::random(&mut rand::rng()))
+        .unwrap();
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let head = runtime
+        .block_on(metad.volume_by_id(kit.volume_id))
+        .unwrap()
+        .head
+        .datafile;
+    let open_state = wait_for("a retained state", || {
+        let newest = runtime
+            .block_on(metad.history(kit.volume_id))
+            .unwrap()
+            .pop();
+        newest
+            .filter(|state| state.head.datafile >= head)
+            .ok_or("there is none")
+    });
+
+    for key in [&removed, &released] {
+        gateway.key_command(&cluster, "rm", &[&key.id]).ok();
+    }
+    owner
+        .request("PUT", "by-acl?acl", &[("x-amz-acl", "private")], &[])
+        .ok();
+    owner.delete("by-policy?policy").ok();
+    let ended = [[true, false, false]; 2];
+    assert_eq!(accesses(&gateway), ended);
+    cluster.run("umount ~/mnt").ok();
+    let rollback = format!("volume rollback dev {} --apply", open_state.number);
+    for command in [
+        "snapshot restore dev open --kit ~/dev/volume.kit --apply",
+        &rollback,
+    ] {
+        // This object shows that the volume has gone back.
+        gateway.client(&kept).delete("public/object").ok();
+        gateway.stop();
+        wait_for_success(command, || cluster.run(command));
+        gateway = GatewayProcess::start(&cluster, "gateway", &[]);
+        assert_eq!(accesses(&gateway), ended, "{command}");
+        let listed = gateway.key_command(&cluster, "list", &[]).ok().stdout;
+        assert_has(&listed, &[&kept.id]);
+        assert_eq!(listed.lines().count(), 2, "{listed}");
+    }
+    let owner = gateway.client(&kept);
+    owner
+        .request("PUT", "by-acl?acl", &[("x-amz-acl", "public-read")], &[])
+        .ok();
+    owner.put("by-policy?policy", POLICY).ok();
+    assert_eq!(accesses(&gateway)[1], [true; 3]);
+}
