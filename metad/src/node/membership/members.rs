@@ -204,7 +204,11 @@ pub(crate) async fn transfer(
     let mut metrics = consensus.raft().metrics();
     let leads = metrics.wait_for(|metrics| metrics.current_leader == Some(to.0));
     match tokio::time::timeout(pause, leads).await {
-        Ok(Ok(_)) => Ok(()),
+        Ok(Ok(_)) => {
+            // If this node got the leadership back during the pause, its silence would cause another election.
+            log.pause_leadership(Duration::ZERO);
+            Ok(())
+        }
         _ => {
             let reason = match asked {
                 Ok(()) => "the others voted for another metad".to_owned(),
