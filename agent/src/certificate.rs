@@ -68,6 +68,13 @@ async fn join_again(
     renewed
         .authority()
         .check_not_replaced_by(&current.authority())?;
+    if renewed.peer() != current.peer() {
+        let other = IdentityError::OtherIdentity {
+            found: renewed.peer().clone(),
+            wanted: current.peer().clone(),
+        };
+        return Err(RenewalError::from(other).into());
+    }
     // The holder of the former key could have given the agent other addresses. A running agent owns its configuration.
     if renewed.has_newer_authority_than(current)
         && let Ok(stopped) = AgentDir::open(data)
@@ -76,13 +83,6 @@ async fn join_again(
             metad: grant.endpoints,
             ..config.clone()
         })?;
-    }
-    if renewed.peer() != current.peer() {
-        let other = IdentityError::OtherIdentity {
-            found: renewed.peer().clone(),
-            wanted: current.peer().clone(),
-        };
-        return Err(RenewalError::from(other).into());
     }
     Ok(renewed)
 }
