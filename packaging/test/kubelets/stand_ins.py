@@ -45,7 +45,7 @@ def call_controller(method, **request):
         node, uid = pods[0]["spec"]["nodeName"], pods[0]["metadata"]["uid"]
         folder = f"{node}/lib/kubelet/pods/{uid}/volumes/kubernetes.io~empty-dir/socket"
         # The whole path is too long for a socket.
-        line = f"cd {folder} && grpcurl -plaintext -import-path {PACKAGING}/../csi -proto csi.proto -d @"
+        line = f"cd {folder} && grpcurl -plaintext -import-path {PACKAGING}/../frontends/csi -proto csi.proto -d @"
         return [json.loads(sh(f"{line} unix:csi.sock csi.v1.Controller/{method}", json.dumps(request)))]
 
     return wait_for(method, call)[0]
