@@ -16,8 +16,9 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::Duration;
 
-/// The time in which a node must show its certificate. That takes up to four round trips.
-const ANSWER_WITHIN: Duration = Duration::from_secs(8);
+/// The time in which a node must show its certificate. That takes up to four round trips, each of 2.6 s on the
+/// worst supported link when it is busy.
+const ANSWER_WITHIN: Duration = Duration::from_secs(15);
 
 /// Names the authority of a backup or a label, and refuses it if a newer one is found.
 pub(super) async fn check(
