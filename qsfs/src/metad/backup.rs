@@ -220,7 +220,8 @@ pub(crate) async fn apply(
         let admin = qsfs_metad::authority(&data)?.issue(ADMIN.0, ADMIN.1)?;
         restored.context = restored.context.with_identity(admin);
         print(&format!(
-            "the cluster has the {new}; run `qsfs certificate follow` on every other machine\n"
+            "the cluster has the {new}; run `qsfs certificate follow` on every other machine. The list below also \
+             has tokens for the agents\n"
         ))?;
     }
     begun(&restored, &data, cluster)
@@ -284,7 +285,8 @@ fn begun(restored: &Restored, data: &Path, cluster: Option<&Path>) -> anyhow::Re
         file = data.join(super::CLUSTER_FILE);
     }
     restored.context.save(&file)?;
-    let mut text = String::from("join tokens for the other nodes, each valid for one use:\n");
+    let mut text =
+        String::from("join tokens for the other metadata nodes, each valid for one use:\n");
     for token in &restored.tokens {
         text.push_str(&format!("{} {token}\n", token.role()));
     }
