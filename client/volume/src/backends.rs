@@ -13,7 +13,6 @@ use crate::store::LocalStore;
 use async_trait::async_trait;
 use bytes::Bytes;
 use free_space_estimate::FreeSpaceEstimate;
-
 use futures::stream::{FuturesUnordered, StreamExt};
 use limited_space::LimitedSpace;
 use parking_lot::{Mutex, RwLock};

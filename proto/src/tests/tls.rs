@@ -1,13 +1,11 @@
 //! TLS handshakes between clients and servers of all kinds.
 
-use crate::api::Role;
-use crate::api::{LEAF_VALIDITY, Secret};
+use crate::api::{LEAF_VALIDITY, Role, Secret};
 use crate::ca::CertificateAuthority;
 use crate::dial::TlsDial;
 use crate::identity::{Identity, IdentityPem, KeyRequest, LiveIdentity};
 use crate::internal::Signatures;
 use crate::internal::signatures::AuthorityKey;
-
 use crate::tls::{
     AGENT_SERVER_NAME, CipherPreference, ClientAuth, METAD_SERVER_NAME, client_config,
     negotiated_group, peer_identity, provider, server_config,
