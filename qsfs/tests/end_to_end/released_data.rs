@@ -129,8 +129,8 @@ fn assert_complete(mount: &Path, listing: &str) {
 }
 
 /// Starts the cluster of a release, with the local data of its mount. Returns `None` outside of the sandbox of `test`.
-fn start(release: &str, test: &str) -> Option<DevCluster> {
-    if skip_reason().is_some() || !sandbox::is_inside(&format!("released_data::{test}")) {
+pub(crate) fn start(release: &str, test: &str) -> Option<DevCluster> {
+    if skip_reason().is_some() || !sandbox::is_inside(test) {
         return None;
     }
     let binary = &program();
@@ -160,7 +160,12 @@ fn start(release: &str, test: &str) -> Option<DevCluster> {
 
 /// Mounts a volume read-only, with only the backends and a recovery kit, and compares it with a listing.
 #[track_caller]
-fn assert_complete_elsewhere(cluster: &DevCluster, volume: &str, kit: &str, listing: &str) {
+pub(crate) fn assert_complete_elsewhere(
+    cluster: &DevCluster,
+    volume: &str,
+    kit: &str,
+    listing: &str,
+) {
     cluster.scratch("elsewhere");
     let options = format!("-o ro --state-dir ~/state-{volume} --kit ~/dev/{kit}");
     cluster
@@ -171,7 +176,7 @@ fn assert_complete_elsewhere(cluster: &DevCluster, volume: &str, kit: &str, list
 }
 
 /// Reads the volume `dev` through its own mount, and again from the backends.
-fn read_volume(cluster: &DevCluster, release: &str, kit: &str) {
+pub(crate) fn read_volume(cluster: &DevCluster, release: &str, kit: &str) {
     let listing = format!("{release}/tree.sha256");
     assert_complete(cluster.mount(), &listing);
     cluster.sync_in_full();
@@ -188,7 +193,8 @@ fn read_snapshot(cluster: &DevCluster, release: &str) {
 
 #[test]
 fn the_cluster_of_1bb4389_is_read_completely() {
-    let Some(cluster) = start("1bb4389", "the_cluster_of_1bb4389_is_read_completely") else {
+    let test = "released_data::the_cluster_of_1bb4389_is_read_completely";
+    let Some(cluster) = start("1bb4389", test) else {
         return;
     };
     read_volume(&cluster, "1bb4389", "volume.kit");
@@ -196,7 +202,8 @@ fn the_cluster_of_1bb4389_is_read_completely() {
 
 #[test]
 fn the_cluster_of_11cf0ff_is_read_completely() {
-    let Some(cluster) = start("11cf0ff", "the_cluster_of_11cf0ff_is_read_completely") else {
+    let test = "released_data::the_cluster_of_11cf0ff_is_read_completely";
+    let Some(cluster) = start("11cf0ff", test) else {
         return;
     };
     read_volume(&cluster, "11cf0ff", "volume-2.kit");
@@ -205,7 +212,8 @@ fn the_cluster_of_11cf0ff_is_read_completely() {
 
 #[test]
 fn the_cluster_of_d4203de5_is_read_completely() {
-    let Some(cluster) = start("d4203de5", "the_cluster_of_d4203de5_is_read_completely") else {
+    let test = "released_data::the_cluster_of_d4203de5_is_read_completely";
+    let Some(cluster) = start("d4203de5", test) else {
         return;
     };
     read_volume(&cluster, "d4203de5", "volume-2.kit");

@@ -109,6 +109,9 @@ pub(super) async fn assert_shut_out(
         );
     }
 
+    // A key of another algorithm cannot even be offered. metad then takes the thief for a machine that wants to join.
+    let is_offered = stolen.facts().signatures == admin.identity().authority().signatures;
+    let metads = if is_offered { metads } else { &[] };
     // Raft, watches and sessions of agents need a connection too, which no role gets.
     for who in [
         (Role::Metad, "3"),
