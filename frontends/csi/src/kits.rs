@@ -10,16 +10,20 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 const LOOK_EVERY: Duration = Duration::from_secs(3_600);
+/// After a replacement of the authority, no volume can be mounted until its kit is renewed.
+const RETRY_AFTER: Duration = Duration::from_secs(30);
 
 impl Provisioner {
     /// Periodically renews the kits in the secrets, and deletes the kits of volumes that are gone for good. Runs until
     /// the future is dropped.
     pub(crate) async fn keep_kits(self) {
         loop {
+            let mut pause = LOOK_EVERY;
             if let Err(error) = self.update_kits().await {
                 tracing::warn!("the recovery kits cannot be updated now: {error:#}");
+                pause = RETRY_AFTER;
             }
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(pause).await;
         }
     }
 
