@@ -7,6 +7,7 @@ use crate::units;
 use anyhow::{Context as _, bail};
 use clap::{Args, Subcommand};
 use qsfs_admin::cluster_file::{self, ADMIN, EXPIRED_ADVICE, certificate_lifetime};
+use qsfs_admin::internal::IDENTITY_DIR;
 use qsfs_proto::api::{JoinGrant, Role};
 use qsfs_proto::context::{Context, ContextError};
 use qsfs_proto::identity::Identity;
@@ -17,9 +18,6 @@ use qsfs_zstor::id::ClientId;
 use qsfs_zstor::random::os_rng;
 use serde_json::json;
 use std::path::{Path, PathBuf};
-
-/// Directory with the certificate, below the data directory of a metad or an agent.
-const IDENTITY_DIR: &str = "identity";
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum CertificateCommand {

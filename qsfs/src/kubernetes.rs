@@ -8,13 +8,16 @@ use std::path::{Path, PathBuf};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum KubernetesCommand {
-    /// Join a pod to the cluster unless it has already joined; the zone of its node becomes its location
+    /// Join a pod to the cluster, or let it follow a new authority; the zone of its node becomes its location
     Join(JoinArguments),
     /// Keep the cluster files in the secrets qsfs-admin and qsfs-provisioner current, until stopped
     Secrets {
         /// Data directory of a metadata node
         #[arg(long, value_name = "DATA")]
         authority: PathBuf,
+        /// Replace the files now, whatever authority they have, and exit
+        #[arg(long)]
+        replace: bool,
         #[command(flatten)]
         api: ApiArguments,
     },
@@ -108,8 +111,15 @@ pub(crate) async fn run(command: KubernetesCommand, cluster: Option<&Path>) -> a
         KubernetesCommand::Certificate { authority, to } => {
             kubernetes::write_provisioner_file(&to, &authority).await
         }
-        KubernetesCommand::Secrets { authority, api } => {
+        KubernetesCommand::Secrets {
+            authority,
+            replace,
+            api,
+        } => {
             let api = api.client();
+            if replace {
+                return qsfs_csi::internal::replace_secrets(&api, &authority).await;
+            }
             shutdown_signals::token()?
                 .run_until_cancelled(kubernetes::keep_secrets(&api, &authority))
                 .await;

@@ -50,7 +50,12 @@ pub(crate) enum MetadCommand {
         #[command(flatten)]
         node: NodeArguments,
         /// Signatures of all certificates; ml-dsa is quantum-safe, and needs version 0.8.0 or later on all machines
-        #[arg(long, value_name = "ecdsa|ml-dsa", default_value_t)]
+        #[arg(
+            long,
+            value_name = "ecdsa|ml-dsa",
+            env = "QSFS_SIGNATURES",
+            default_value_t
+        )]
         signatures: Signatures,
         #[command(flatten)]
         settings: ClusterSettingArguments,

@@ -3,7 +3,7 @@
 mod api;
 mod events;
 mod objects;
-mod setup;
+pub(crate) mod setup;
 
 pub use api::KubernetesApi;
 pub(crate) use events::EventSubject;

@@ -9,6 +9,8 @@ mod controller;
 mod create;
 mod driver;
 mod events;
+#[doc(hidden)]
+pub mod internal;
 mod kit_files;
 mod kits;
 pub mod kubernetes;

@@ -5,6 +5,9 @@ use std::time::Duration;
 /// The data directory of a metadata node that runs as a service.
 pub const METAD_DATA_DIR: &str = "/var/lib/qsfs/metad";
 
+/// The directory with the certificate of a metadata node or an agent, in its data directory.
+pub const IDENTITY_DIR: &str = "identity";
+
 /// Says what is wrong with a value and how to write it. clap puts the name of the option in front.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]

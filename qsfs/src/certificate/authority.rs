@@ -1,12 +1,12 @@
 //! `qsfs certificate replace-authority | follow`: give the cluster a new certificate authority. Each command covers all
 //! certificates of one machine.
 
-use super::IDENTITY_DIR;
 use crate::output::{print, print_plan};
 use crate::units;
 use anyhow::{Context as _, bail};
 use clap::Args;
 use qsfs_admin::CommandError;
+use qsfs_admin::internal::IDENTITY_DIR;
 use qsfs_metad::internal::{AuthorityReplacement, follow_authority};
 use qsfs_metad::node::datadir::DataDir;
 use qsfs_proto::ErrorKind;

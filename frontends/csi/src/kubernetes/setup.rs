@@ -3,15 +3,17 @@
 use super::{KubernetesApi, Secret};
 use anyhow::{Context as _, ensure};
 use qsfs_admin::cluster_file::{self, ADMIN};
+use qsfs_admin::internal::IDENTITY_DIR;
 use qsfs_admin::program;
 use qsfs_proto::api::Role;
 use qsfs_proto::clock::now_ms;
 use qsfs_proto::context::Context;
-use qsfs_proto::identity::provisioner;
+use qsfs_proto::identity::{Identity, provisioner};
 use qsfs_zstor::random::os_random;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
+use tempfile::NamedTempFile;
 
 const PROVISIONER: (Role, &str) = (Role::Client, provisioner::SUBJECT);
 /// The field of the admin's secret that holds the cluster file of a local admin, which only joining pods use. While a
@@ -19,6 +21,13 @@ const PROVISIONER: (Role, &str) = (Role::Client, provisioner::SUBJECT);
 /// when half of that time is over.
 const JOIN_FILE: &str = "join.toml";
 const LOOK_EVERY: Duration = Duration::from_secs(30);
+
+/// Which cluster files in a secret are replaced.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Replaced {
+    Outdated,
+    All,
+}
 
 /// A pod of a metadata node or an agent that is about to start.
 #[derive(Debug, Clone)]
@@ -49,7 +58,7 @@ pub async fn keep_secrets(api: &KubernetesApi, authority: &Path) {
     loop {
         for owner in [ADMIN, PROVISIONER] {
             // A failure must not end the process, or the pod of the metadata node would not be ready.
-            if let Err(error) = keep_secret(api, authority, owner).await {
+            if let Err(error) = keep_secret(api, authority, owner, Replaced::Outdated).await {
                 tracing::warn!("secret qsfs-{} cannot be updated: {error:#}", owner.1);
             }
         }
@@ -57,9 +66,20 @@ pub async fn keep_secrets(api: &KubernetesApi, authority: &Path) {
     }
 }
 
-/// Sets up the data directory of a pod by joining or creating the cluster, unless the directory is already set up.
-/// `admin` is the path of the admin's cluster file, which does not exist until the first metadata node has created the
-/// cluster.
+/// Gives the secrets new cluster files, whatever they hold. The thief of a node could have stored files of an authority
+/// that seems newer than this one.
+pub async fn replace_secrets(api: &KubernetesApi, authority: &Path) -> anyhow::Result<()> {
+    for owner in [ADMIN, PROVISIONER] {
+        keep_secret(api, authority, owner, Replaced::All)
+            .await
+            .with_context(|| format!("secret qsfs-{} cannot be replaced", owner.1))?;
+    }
+    Ok(())
+}
+
+/// Sets up the data directory of a pod by joining or creating the cluster. A directory that is already set up only
+/// follows a new certificate authority. `admin` is the path of the admin's cluster file, which does not exist until the
+/// first metadata node has created the cluster.
 pub async fn join(api: &KubernetesApi, joining: &JoiningPod, admin: &Path) -> anyhow::Result<()> {
     let JoiningPod {
         role,
@@ -73,35 +93,16 @@ pub async fn join(api: &KubernetesApi, joining: &JoiningPod, admin: &Path) -> an
         .iter()
         .any(|file| data.join(file).exists())
     {
-        return Ok(());
+        return follow_authority(joining, admin).await;
     }
     let location = api.node_label(node, label).await?;
     let location = location.with_context(|| {
         format!("node {node} has no location; run `kubectl label node {node} {label}=NAME`")
     })?;
     let mut command = program::with_cluster(&data.join("cluster.toml"), &[role])?;
-    let token = tempfile::NamedTempFile::new()?;
+    let token;
     if admin.exists() {
-        // The secret of an older version has no such file.
-        let local = admin.with_file_name(JOIN_FILE);
-        let is_valid = |file: Context| {
-            file.identity()
-                .expires_ms()
-                .is_ok_and(|ends_ms| ends_ms > now_ms())
-        };
-        let admin = if Context::load(&local).is_ok_and(is_valid) {
-            &local
-        } else {
-            admin
-        };
-        fs::write(
-            &token,
-            program::run(&mut program::with_cluster(
-                admin,
-                &["token", "create", "--role", role],
-            )?)
-            .await?,
-        )?;
+        token = create_token(role, admin).await?;
         command.args(["join", "--token-file"]).arg(token.path());
     } else {
         ensure!(
@@ -127,11 +128,52 @@ pub async fn join(api: &KubernetesApi, joining: &JoiningPod, admin: &Path) -> an
     program::run(&mut command).await.map(drop)
 }
 
-/// Creates the secret with the cluster files of `owner`, or renews those that are due.
+/// Lets a pod follow if the admin's cluster file has a newer authority than the pod.
+async fn follow_authority(pod: &JoiningPod, admin: &Path) -> anyhow::Result<()> {
+    // The daemon does not need that file, and reports the faults of its own certificate.
+    let (Ok(cluster), Ok(own)) = (
+        Context::load(admin),
+        Identity::load(&pod.data.join(IDENTITY_DIR)),
+    ) else {
+        return Ok(());
+    };
+    if !cluster.identity().has_newer_authority_than(&own) {
+        return Ok(());
+    }
+    let token = create_token(&pod.role, admin).await?;
+    let mut command =
+        program::with_cluster(&pod.data.join("cluster.toml"), &["certificate", "follow"])?;
+    command.arg("--data").arg(&pod.data);
+    command.arg("--token-file").arg(token.path());
+    program::run(&mut command).await.map(drop)
+}
+
+/// Returns a file with a new token for this role.
+async fn create_token(role: &str, admin: &Path) -> anyhow::Result<NamedTempFile> {
+    // The secret of an older version has no such file.
+    let local = admin.with_file_name(JOIN_FILE);
+    let is_valid = |file: Context| {
+        file.identity()
+            .expires_ms()
+            .is_ok_and(|ends_ms| ends_ms > now_ms())
+    };
+    let admin = if Context::load(&local).is_ok_and(is_valid) {
+        &local
+    } else {
+        admin
+    };
+    let mut command = program::with_cluster(admin, &["token", "create", "--role", role])?;
+    let token = NamedTempFile::new()?;
+    fs::write(&token, program::run(&mut command).await?)?;
+    Ok(token)
+}
+
+/// Creates the secret with the cluster files of `owner`, or renews these files.
 async fn keep_secret(
     api: &KubernetesApi,
     authority: &Path,
     owner: (Role, &str),
+    replaced: Replaced,
 ) -> anyhow::Result<()> {
     const FIELD: &str = "cluster.toml";
     let name = format!("qsfs-{}", owner.1);
@@ -142,10 +184,10 @@ async fn keep_secret(
         .await?
         .unwrap_or_else(|| Secret::new(&name, "cluster-file"));
     cluster_file::create(&file, authority, owner).await?;
-    let mut has_changed = update_field(&mut secret, FIELD, &file)?;
+    let mut has_changed = update_field(&mut secret, FIELD, &file, replaced)?;
     if owner == ADMIN {
         cluster_file::local_admin(authority)?.save(&file)?;
-        has_changed |= update_field(&mut secret, JOIN_FILE, &file)?;
+        has_changed |= update_field(&mut secret, JOIN_FILE, &file, replaced)?;
     }
     if has_changed {
         api.save(&mut secret).await?;
@@ -153,15 +195,24 @@ async fn keep_secret(
     Ok(())
 }
 
-/// Puts the new cluster file `file` into a field that is empty or due. Returns whether it has. `file` is overwritten.
-fn update_field(secret: &mut Secret, field: &str, file: &Path) -> anyhow::Result<bool> {
-    if !secret.get(field).is_empty() {
+/// Puts the new cluster file `file` into a field if need be, and returns whether it has. `file` is overwritten.
+fn update_field(
+    secret: &mut Secret,
+    field: &str,
+    file: &Path,
+    replaced: Replaced,
+) -> anyhow::Result<bool> {
+    if replaced == Replaced::Outdated && !secret.get(field).is_empty() {
         let new = Context::load(file)?;
         fs::write(file, secret.get(field))?;
         let old = Context::load(file)?;
         ensure!(
             old.cluster() == new.cluster(),
             "it belongs to another cluster"
+        );
+        ensure!(
+            !old.identity().has_newer_authority_than(new.identity()),
+            "it has a newer certificate authority than this node; delete this pod, which then follows"
         );
         if !is_due(&old, new.endpoints())?
             && !new.identity().has_newer_authority_than(old.identity())
@@ -181,4 +232,38 @@ pub(crate) fn is_due(context: &Context, addresses: &[String]) -> anyhow::Result<
         || addresses
             .iter()
             .any(|address| !context.endpoints().contains(address)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use qsfs_proto::ca::CertificateAuthority;
+    use qsfs_proto::internal::Signatures;
+    use qsfs_zstor::id::ClusterId;
+
+    /// A node that had not followed yet wrote its former authority back when the secret lacked one of its addresses.
+    #[test]
+    fn a_secret_goes_back_to_an_older_authority_only_on_request() {
+        let cluster = ClusterId::from_bytes([1; 16]);
+        let signatures = Signatures::default();
+        let old = CertificateAuthority::create_with(cluster, signatures, None).unwrap();
+        let new =
+            CertificateAuthority::create_with(cluster, signatures, Some(&old.facts())).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("cluster.toml");
+        let mut secret = Secret::new("qsfs-admin", "cluster-file");
+        let mut update = |authority: &CertificateAuthority, address: &str, replaced| {
+            let admin = authority.issue(ADMIN.0, ADMIN.1).unwrap();
+            Context::new(vec![address.to_owned()], admin, None)
+                .save(&file)
+                .unwrap();
+            update_field(&mut secret, JOIN_FILE, &file, replaced)
+        };
+        assert!(update(&old, "a:7400", Replaced::Outdated).unwrap());
+        assert!(update(&new, "a:7400", Replaced::Outdated).unwrap());
+        let refusal = update(&old, "b:7400", Replaced::Outdated).unwrap_err();
+        assert!(refusal.to_string().contains("newer certificate authority"));
+        assert!(update(&old, "a:7400", Replaced::All).unwrap());
+        assert!(!update(&old, "a:7400", Replaced::Outdated).unwrap());
+    }
 }
