@@ -5,10 +5,14 @@ image: localhost/qsfs:0.8.0
 # The label of nodes whose values become locations.
 locationLabel: topology.kubernetes.io/zone
 kubeletDir: /var/lib/kubelet
+# Stops the metadata nodes, the agents and the controller, so that the certificate authority can be replaced.
+stopped: false
 
 # With 0 replicas of both, the driver uses a cluster outside of Kubernetes.
 metad:
   replicas: 3
+  # ecdsa, or the quantum-safe ml-dsa. Only a new cluster takes it; later, replace the authority.
+  signatures: ecdsa
   # The class of its disk, best a local one. Empty is the default class, which must not be qsfs.
   storageClass: ""
   disk: 20Gi

@@ -17,7 +17,8 @@ from stand_ins import call_controller, provision, run_registrar
 from tools import NODES, PACKAGING, apply, get, say, sh, wait_for
 
 WORK, IS_QUICK = Path(sys.argv[1]), "--quick" in sys.argv
-CHART = f"qsfs {PACKAGING}/kubernetes/chart -n qsfs --set agent.capacity=4GiB {notifications.VALUES}"
+VALUES = f"--set agent.capacity=4GiB,metad.signatures=ml-dsa {notifications.VALUES}"
+CHART = f"qsfs {PACKAGING}/kubernetes/chart -n qsfs {VALUES}"
 # The last file of a pod takes 16 seconds on this link.
 UPLINK = "rate 20mbit burst 64k latency 200ms"
 
@@ -183,6 +184,28 @@ def end_mounts_under_writer(volume):
     sh(f"kubectl uncordon {node}")
 
 
+def replace_authority() -> None:
+    """Runs the commands of the manual. A command that finds its pod not running yet is repeated."""
+    say("the authority is replaced")
+    admin = "kubectl -n qsfs exec qsfs-metad-1 -c metad -- qsfs"
+
+    def ids() -> list[int]:
+        return sorted(member["id"] for member in json.loads(sh(f"{admin} metad members --json"))["members"])
+
+    former_ids = ids()
+    assert "ml-dsa" in sh(f"{admin} certificate show")
+    sh("kubectl scale deployment writer --replicas 0")
+    wait_for("all nodes to forget the volume", lambda: not any(map(files_of_volumes, NODES)))
+    section = (PACKAGING.parent / "docs/guide/kubernetes.md").read_text().split("## Replace the authority")[1]
+    for line in section.split("```")[1].replace("ml-dsa", "ecdsa").splitlines()[1:]:
+        wait_for(line, lambda line=line: [sh(f"cd {PACKAGING.parent} && {line}")])
+    wait_until_healthy()
+    assert ids() == former_ids
+    assert "ecdsa" in sh(f"{admin} certificate show")
+    sh("kubectl scale deployment writer --replicas 1")
+    compare()
+
+
 def update_team():
     """Replaces pods that share a volume, and checks that the log has each of their lines once."""
     say("pods on two nodes share a volume, and are replaced by a rolling update")
@@ -258,6 +281,7 @@ def main():
     end_mounts_under_writer(volume)
     snapshot = call_controller("CreateSnapshot", source_volume_id=volume, name="last")["snapshot"]
     call_controller("DeleteSnapshot", snapshot_id=snapshot["snapshotId"])
+    replace_authority()
     shared_volume = update_team()
     serve_objects(shared_volume)
     sh("kubectl delete deployment writer team --cascade=foreground")

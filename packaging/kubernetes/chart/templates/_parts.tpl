@@ -25,3 +25,13 @@ livenessProbe: {httpGet: {path: /healthz, port: 9808}, timeoutSeconds: 5, failur
   volumeMounts:
     - {name: socket, mountPath: /run/csi}
 {{- end }}
+
+{{/* The container of a metadata node that keeps the secrets current: the top of the chart, and its resources. */}}
+{{- define "secrets" -}}
+- name: secrets
+  image: {{ quote (first .).Values.image }}
+  args: [kubernetes, secrets, --authority=/var/lib/qsfs/metad, --namespace={{ (first .).Release.Namespace }}]
+  resources: {{ toJson (last .) }}
+  {{ include "unprivileged" . }}
+  volumeMounts: [{name: data, mountPath: /var/lib/qsfs}]
+{{- end }}

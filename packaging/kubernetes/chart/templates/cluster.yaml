@@ -24,7 +24,7 @@ kind: StatefulSet
 metadata: {name: qsfs-{{ $role }}, namespace: {{ $.Release.Namespace }}}
 spec:
   serviceName: qsfs-{{ $role }}
-  replicas: {{ $values.replicas }}
+  replicas: {{ if and $.Values.stopped (eq $role "agent") }}0{{ else }}{{ $values.replicas }}{{ end }}
   podManagementPolicy: Parallel
   minReadySeconds: 30
   selector: {matchLabels: {app: qsfs-{{ $role }}}}
@@ -65,6 +65,11 @@ spec:
         - name: notify-ca
           secret: {secretName: {{ quote . }}, optional: true}
         {{- end }}
+      {{- if and $.Values.stopped (eq $role "metad") }}
+      # The node does not run, so that commands in this container can change its data.
+      containers:
+        {{- include "secrets" (list $ $values.resources) | nindent 8 }}
+      {{- else }}
       initContainers:
         - name: join
           image: {{ quote $.Values.image }}
@@ -85,6 +90,9 @@ spec:
           env:
             - {name: POD, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
             - {name: NODE, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
+            {{- with $values.signatures }}
+            - {name: QSFS_SIGNATURES, value: {{ quote . }}}
+            {{- end }}
           resources: {{ toJson $values.resources }}
           {{ include "unprivileged" . }}
           volumeMounts: [{name: data, mountPath: /var/lib/qsfs}, {name: admin, mountPath: /etc/qsfs}]
@@ -115,12 +123,8 @@ spec:
             {{- if $notify.caSecret }}
             - {name: notify-ca, mountPath: /etc/qsfs-notify}
             {{- end }}
-        - name: secrets
-          image: {{ quote $.Values.image }}
-          args: [kubernetes, secrets, --authority=/var/lib/qsfs/metad, --namespace={{ $.Release.Namespace }}]
-          resources: {{ toJson $.Values.sidecars.resources }}
-          {{ include "unprivileged" . }}
-          volumeMounts: [{name: data, mountPath: /var/lib/qsfs}]
+        {{- include "secrets" (list $ $.Values.sidecars.resources) | nindent 8 }}
         {{- end }}
+      {{- end }}
 {{- end }}
 {{- end }}

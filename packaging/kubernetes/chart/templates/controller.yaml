@@ -3,7 +3,7 @@ kind: Deployment
 metadata: {name: qsfs-controller, namespace: {{ .Release.Namespace }}}
 spec:
   # Mounted volumes do not need it, so one is enough.
-  replicas: 1
+  replicas: {{ if .Values.stopped }}0{{ else }}1{{ end }}
   strategy: {type: Recreate}
   selector: {matchLabels: {app: qsfs-controller}}
   template:
