@@ -236,6 +236,8 @@ pub(crate) fn is_due(context: &Context, addresses: &[String]) -> anyhow::Result<
 
 #[cfg(test)]
 mod tests {
+    #![expect(clippy::unwrap_used, reason = "tests")]
+
     use super::*;
     use qsfs_proto::ca::CertificateAuthority;
     use qsfs_proto::internal::Signatures;
