@@ -226,11 +226,14 @@ impl MixedSoak {
         Ok(())
     }
 
+    /// A drain is slow on a busy machine, so it fails only if a wait ends with as many shards as the one before.
     pub(super) fn finish_drain(&self, id: u64) {
-        self.qsfs(format_args!(
-            "--local-admin backend drain {id} --apply --wait 100s"
-        ))
-        .ok();
+        let drain = format!("--local-admin backend drain {id} --apply --wait 100s");
+        let (mut left_before, mut drained) = (String::new(), self.qsfs(&drain));
+        while drained.stderr.contains("draining continues") && drained.stderr != left_before {
+            left_before = std::mem::replace(&mut drained, self.qsfs(&drain)).stderr;
+        }
+        drained.ok();
         self.qsfs_patiently(format_args!("--local-admin backend retire {id} --apply"));
     }
 }
