@@ -244,6 +244,10 @@ fn after_a_long_sleep_only_the_work_in_a_touched_tree_is_stranded() {
     owner.signal(Signal::SIGCONT);
     limit_upload(&cluster, &owner, "off");
     wait_stranded(&cluster);
+    // The finding appears while the stranded files are still being written. The queue continues only after that.
+    wait_for("the end of the queue", || {
+        fs::symlink_metadata(leader.dir.join("untouched/link"))
+    });
     assert_eq!(
         errno(held.write_all(b"x").and_then(|()| held.sync_all())),
         Some(libc::EIO)
