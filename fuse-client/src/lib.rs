@@ -7,6 +7,7 @@ mod compat;
 pub mod fuse;
 #[doc(hidden)]
 pub mod internal;
+mod linux_version;
 pub mod replace;
 pub mod run;
 

@@ -5,10 +5,15 @@
 //! exist only while the file is open for reading and writing, because a shared writable mapping keeps it open. For
 //! these files, the kernel is asked to drop its pages of the hole, which writes changed ones back, and the search is
 //! repeated. The worker threads must handle these writes, so a separate thread waits for them.
+//!
+//! Before Linux 6.16, the kernel writes back a copy of a page and marks the page as clean at once. Dropping the page
+//! then does not wait for that write, and nothing tells the mount that the write is on its way. On those kernels, these
+//! files therefore show no holes.
 
 use super::convert::answer;
 use super::gate::UnfinishedWork;
 use super::waits::SharedReply;
+use crate::linux_version::LinuxVersion;
 use fuser::{Errno, INodeNo, Notifier, ReplyLseek};
 use parking_lot::Mutex;
 use qsfs_fs::filesystem::{FileSystem, FsError, Seek};
@@ -18,6 +23,9 @@ use std::ops::Range;
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, OnceLock};
 use tracing::Span;
+
+/// The first kernel that drops a page only after a writeback of it has ended.
+pub(super) const WAITS_FOR_WRITEBACK: LinuxVersion = LinuxVersion(6, 16);
 
 /// Counts, for each file, how many times it is open for reading and writing. Only such files can have a writable shared
 /// mapping.

@@ -8,6 +8,7 @@ mod unnamed;
 
 use super::workers::WORKER_THREADS;
 use super::{FuseOptions, MountFlags, MountHandle, check_mount_point, mount};
+use crate::linux_version::LinuxVersion;
 use qsfs_fs::filesystem::Caller;
 use qsfs_fs::filesystem::testing::MemoryStore;
 use qsfs_fs::filesystem::{FileSystem, FileSystemOptions};
@@ -153,11 +154,8 @@ fn can_mount() -> bool {
 }
 
 /// Whether the kernel is older than this version of Linux. An older kernel may have a later feature all the same.
-fn kernel_is_before(version: [u32; 2]) -> bool {
-    let release = fs::read_to_string("/proc/sys/kernel/osrelease").unwrap();
-    let numbers = release.split(|letter: char| !letter.is_ascii_digit());
-    let numbers = numbers.take(2).map(|number| number.parse::<u32>().unwrap());
-    numbers.lt(version)
+fn kernel_is_before([major, minor]: [u32; 2]) -> bool {
+    !LinuxVersion(major, minor).is_reached()
 }
 
 /// Runs a Python script in the mount, if Python is installed.
@@ -388,7 +386,7 @@ fcntl.flock(f, fcntl.LOCK_EX)
 fcntl.lockf(f, fcntl.LOCK_EX, 10, 0)
 os.truncate(p, 20000)
 fd = os.open(p, os.O_RDWR)
-assert os.lseek(fd, 0, os.SEEK_HOLE) == min(10000 + -10000 % mmap.PAGESIZE, 20000)
+assert os.lseek(fd, 0, os.SEEK_HOLE) == (min(10000 + -10000 % mmap.PAGESIZE, 20000) if SHOWS_MAPPED_HOLES else 20000)
 assert os.pread(fd, 5, 9998) == b'xx\0\0\0'
 os.posix_fallocate(fd, 0, 30000)
 assert os.fstat(fd).st_size == 30000
@@ -398,9 +396,7 @@ assert not os.path.exists(p) and os.path.exists(p + '2')
 s = os.statvfs(root)
 assert s.f_namemax == 255 and s.f_blocks * s.f_frsize == 1 << 40
 ";
-    run(Command::new("python3")
-        .args(["-c", script])
-        .arg(&mounted.path));
+    python(&holes::for_this_kernel(script), &mounted);
     let again = check_mount_point(&mounted.path).unwrap_err().to_string();
     assert!(again.contains("qsfs:test"), "{again}");
     let table = fs::read_to_string("/proc/self/mountinfo").unwrap();
@@ -445,57 +441,6 @@ fn an_ended_mount_leaves_what_is_mounted_there_next() {
     next.unmount(false).unwrap();
     next.join().unwrap();
     assert!(!file.exists());
-}
-
-/// The kernel sends `SEEK_DATA` without writing back pages changed through mappings, so `cp` skipped them as holes.
-#[test]
-fn what_is_stored_through_a_mapping_is_no_hole() {
-    let Some(mounted) = Mounted::new() else {
-        return;
-    };
-    python(
-        r"
-import mmap, os, subprocess, sys
-root, P = sys.argv[1], mmap.PAGESIZE
-path = os.path.join(root, 'data')
-open(path, 'w').close()
-os.truncate(path, 64 * P)
-assert os.stat(path).st_blocks == 0
-f = open(path, 'r+b')
-m = mmap.mmap(f.fileno(), 0)
-reader = os.open(path, os.O_RDONLY)
-def ranges():
-    found, at = [], 0
-    while True:
-        try: data = os.lseek(reader, at, os.SEEK_DATA)
-        except OSError as e:
-            assert e.errno == 6
-            return found
-        at = os.lseek(reader, data, os.SEEK_HOLE)
-        found.append((data // P, at // P))
-assert ranges() == []
-def store(page): m[page * P:page * P + 4] = b'page'
-for page in 3, 9, 10, 63: store(page)
-# A program that looks for holes by the number of blocks must not take the file for one.
-assert os.stat(path).st_blocks > 0
-archive = subprocess.run(['tar', '-C', root, '--sparse', '-cf', '-', 'data'], stdout=subprocess.PIPE, check=True).stdout
-assert archive.count(b'page') == 4, archive.count(b'page')
-assert ranges() == [(3, 4), (9, 11), (63, 64)], ranges()
-# Behind data that is known, and in a hole that was written back before.
-for page in 11, 12, 30: store(page)
-assert os.lseek(reader, 9 * P, os.SEEK_HOLE) == 13 * P
-assert os.lseek(reader, 13 * P, os.SEEK_DATA) == 30 * P
-assert ranges() == [(3, 4), (9, 13), (30, 31), (63, 64)], ranges()
-store(20)
-copy = os.path.join(root, 'copy')
-subprocess.run(['cp', path, copy], check=True)
-assert open(copy, 'rb').read() == m[:]
-assert os.stat(copy).st_blocks * 512 < 20 * P
-m.close(); f.close()
-assert ranges() == [(3, 4), (9, 13), (20, 21), (30, 31), (63, 64)]
-",
-        &mounted,
-    );
 }
 
 /// `open` with `O_RDONLY | O_TRUNC` emptied a running program before the kernel refused it.

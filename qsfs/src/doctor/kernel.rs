@@ -1,14 +1,14 @@
 //! Checks the kernels on which the processes run. `docs/guide/kernels.md` has the same versions.
 
 use super::{DoctorCheck, check};
+use qsfs_fuse_client::internal::LinuxVersion;
 use qsfs_proto::api::ProcessReport;
 use std::collections::BTreeMap;
-use std::fmt;
 
 const OLDEST_SUPPORTED: LinuxVersion = LinuxVersion(4, 4);
 const FIRST_WITH_BBR: LinuxVersion = LinuxVersion(4, 9);
 /// What a mount lacks before each version.
-const MOUNT_FEATURES: [(LinuxVersion, &str); 9] = [
+const MOUNT_FEATURES: [(LinuxVersion, &str); 10] = [
     (LinuxVersion(4, 5), "searching for holes"),
     (LinuxVersion(4, 9), "ACLs"),
     (LinuxVersion(4, 20), "large requests and instant copies"),
@@ -24,27 +24,11 @@ const MOUNT_FEATURES: [(LinuxVersion, &str); 9] = [
         "birth times and shared mappings on shared mounts",
     ),
     (LinuxVersion(6, 12), "idmapped mounts"),
+    (
+        LinuxVersion(6, 16),
+        "searching for holes in files that may be mapped",
+    ),
 ];
-
-/// The major and the minor number of a kernel.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct LinuxVersion(u32, u32);
-
-impl LinuxVersion {
-    /// Reads the beginning of a release such as `6.1.0-18-amd64`.
-    fn parse(release: &str) -> Option<Self> {
-        let mut numbers = release.split(|letter: char| !letter.is_ascii_digit());
-        let major = numbers.next()?.parse().ok()?;
-        let minor = numbers.next()?.parse().ok()?;
-        Some(Self(major, minor))
-    }
-}
-
-impl fmt::Display for LinuxVersion {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(formatter, "{}.{}", self.0, self.1)
-    }
-}
 
 /// Checks the versions of the kernels, and whether they offer BBR. A process that reports no kernel passes.
 pub(super) fn checks(processes: &[ProcessReport]) -> [DoctorCheck; 2] {
@@ -130,7 +114,7 @@ mod tests {
             process("agent", "old", "3.10.108", false),
             process("agent", "nas", "4.4.302+", false),
             process("mount", "debian", "6.1.0-18-amd64", false),
-            process("mount", "new", "6.12-rc1", false),
+            process("mount", "new", "6.16-rc1", false),
             process("mount", "released", "", false),
         ]);
         assert_eq!(
@@ -141,7 +125,7 @@ mod tests {
             versions.notes,
             [
                 "debian (mount a): mounts on Linux 6.1 lack birth times and shared mappings on shared mounts (6.6); \
-              idmapped mounts (6.12)"
+              idmapped mounts (6.12); searching for holes in files that may be mapped (6.16)"
             ]
         );
         assert!(bbr.problems.is_empty());

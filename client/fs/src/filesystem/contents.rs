@@ -383,6 +383,18 @@ impl FileSystem {
         self.seek_in_blocks(ino, offset, what, 1)
     }
 
+    /// Like [`Self::seek`], but reports the whole file as data. This is the only safe answer while the kernel may have
+    /// data for a hole.
+    #[doc(hidden)]
+    pub fn seek_without_holes(&self, ino: Ino, offset: u64, what: Seek) -> Result<u64, FsError> {
+        let (size, _) = self.contents(ino, offset, offset)?;
+        match what {
+            _ if offset >= size => Err(FsError::NoDataThere),
+            Seek::Data => Ok(offset),
+            Seek::Hole => Ok(size),
+        }
+    }
+
     pub(super) fn seek_in_blocks(
         &self,
         ino: Ino,

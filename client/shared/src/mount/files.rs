@@ -424,9 +424,9 @@ impl SharedMount {
         self.flush_file(&handle.file).await;
         let ino = handle.ino();
         let filesystem = self.replica_of(Some(Subject::Owner(ino))).await?;
-        match (is_mapped, filesystem.getattr(ino)?.size) {
-            (true, size) if offset < size => Ok(if what == Seek::Data { offset } else { size }),
-            _ => Ok(filesystem.seek(ino, offset, what)?),
-        }
+        Ok(match is_mapped {
+            true => filesystem.seek_without_holes(ino, offset, what)?,
+            false => filesystem.seek(ino, offset, what)?,
+        })
     }
 }

@@ -16,7 +16,7 @@ use super::kind::{Listing, MountKind, Name, Opened, Position};
 use super::serving::{Outcome, Serving};
 use super::{Adapter, GENERATION};
 use crate::fuse::convert::{answer, caller, file_attr, file_type, ino, nothing};
-use crate::fuse::holes::{HoleSeeker, SeekRequest, reply_offset};
+use crate::fuse::holes::{HoleSeeker, SeekRequest, WAITS_FOR_WRITEBACK, reply_offset};
 use crate::fuse::invalidator::RemoteReads;
 use crate::fuse::signals::WaitKind;
 use crate::fuse::syncer::Syncer;
@@ -346,6 +346,10 @@ impl MountKind for Unshared {
         }
         if !self.may_be_mapped(file) {
             return reply_offset(self.filesystem.seek(file, offset, what), serving.reply);
+        }
+        if !WAITS_FOR_WRITEBACK.is_reached() {
+            let found = self.filesystem.seek_without_holes(file, offset, what);
+            return reply_offset(found, serving.reply);
         }
         let waits = &self.parts.waits;
         let refuse = |reply: ReplyLseek| reply.error(Errno::EINTR);
