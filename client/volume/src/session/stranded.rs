@@ -126,7 +126,7 @@ impl StrandedReporter {
             }) => {
                 if self.awaits_term() && data.as_ref().is_some_and(|data| data.kept_aside) {
                     tracing::error!(
-                        "the volume may lack changes that were made while this mount led; they are kept aside, and \
+                        "the volume may lack changes that were made through this mount; they are kept aside, and \
                          `qsfs cache export` gets their files back"
                     );
                 }
