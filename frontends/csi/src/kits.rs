@@ -3,26 +3,34 @@
 use crate::controller::{DELETED, Provisioner, VOLUME, is_ours, kit_in};
 use crate::kit_files::KIT;
 use crate::kubernetes::{Secret, is_due};
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use qsfs_admin::ClusterConnection;
 use qsfs_zstor::id::VolumeId;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 const LOOK_EVERY: Duration = Duration::from_secs(3_600);
-/// After a replacement of the authority, no volume can be mounted until its kit is renewed.
+/// After a replacement of the authority, no volume can be mounted until its kit is renewed. The pause doubles
+/// with each further failure, because a damaged secret fails every time.
 const RETRY_AFTER: Duration = Duration::from_secs(30);
 
 impl Provisioner {
     /// Periodically renews the kits in the secrets, and deletes the kits of volumes that are gone for good. Runs until
     /// the future is dropped.
     pub(crate) async fn keep_kits(self) {
+        let mut retry_after = RETRY_AFTER;
         loop {
-            let mut pause = LOOK_EVERY;
-            if let Err(error) = self.update_kits().await {
-                tracing::warn!("the recovery kits cannot be updated now: {error:#}");
-                pause = RETRY_AFTER;
-            }
+            let pause = match self.update_kits().await {
+                Ok(()) => {
+                    retry_after = RETRY_AFTER;
+                    LOOK_EVERY
+                }
+                Err(error) => {
+                    tracing::warn!("the recovery kits cannot be updated now: {error:#}");
+                    let doubled = LOOK_EVERY.min(retry_after * 2);
+                    std::mem::replace(&mut retry_after, doubled)
+                }
+            };
             tokio::time::sleep(pause).await;
         }
     }
@@ -36,12 +44,16 @@ impl Provisioner {
             .into_iter()
             .map(|member| member.address)
             .collect();
+        let mut failed = 0;
         for mut secret in self.api.list(VOLUME).await? {
             if let Err(error) = self.renew_kit(&connection, &mut secret, &addresses).await {
                 tracing::warn!("the kit of {} cannot be renewed: {error:#}", secret.name());
+                failed += 1;
             }
         }
-        self.delete_unused_kits(&connection).await
+        self.delete_unused_kits(&connection).await?;
+        ensure!(failed == 0, "{failed} of them were not renewed");
+        Ok(())
     }
 
     async fn renew_kit(
