@@ -15,7 +15,7 @@ def say(text):
 
 
 def sh(line, text=None):
-    done = subprocess.run(line, check=False, shell=True, text=True, input=text or "", capture_output=True)
+    done = subprocess.run(line, check=False, shell=True, text=True, input=text or "", capture_output=True, timeout=660)
     assert done.returncode == 0, f"{line}: {done.stdout}{done.stderr}"
     return done.stdout
 
