@@ -8,7 +8,7 @@
 use super::{METAD_TOKENS, Survivor, start_cluster};
 use crate::backup;
 use crate::node::NodeError;
-use crate::node::datadir::{DataDir, NodeFile};
+use crate::node::datadir::{DataDir, FOLLOWING, NodeFile};
 use crate::state::kv::KvError;
 use crate::state_machine::{StateMachine, StateMachineError};
 use qsfs_metad_state::internal::NewAuthority;
@@ -22,9 +22,8 @@ use std::iter::repeat_n;
 use std::path::Path;
 use std::time::Duration;
 
-/// The marks of a directory, which are the commands that finish what was begun.
+/// Like [`FOLLOWING`], this mark of a directory is the command that finishes what was begun.
 const REPLACING: &str = "qsfs certificate replace-authority";
-const FOLLOWING: &str = "qsfs certificate follow";
 
 /// Refuses a directory in which a change of the authority was interrupted.
 pub(crate) fn check_finished(dir: &DataDir) -> Result<(), NodeError> {

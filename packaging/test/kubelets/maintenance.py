@@ -196,9 +196,14 @@ def replace_authority() -> None:
     assert "ml-dsa" in sh(f"{admin} certificate show")
     sh("kubectl scale deployment writer --replicas 0")
     wait_for("all nodes to forget the volume", lambda: not any(map(files_of_volumes, NODES)))
+    # With this obstacle, a node fails to follow just after it has stored its new certificate.
+    sh("kubectl -n qsfs exec qsfs-metad-2 -c metad -- mkdir /var/lib/qsfs/metad/node.toml.new")
+    [obstacle] = WORK.glob("node-*/lib/disk-*/**/node.toml.new")
     section = (PACKAGING.parent / "docs/guide/kubernetes.md").read_text().split("## Replace the authority")[1]
     for line in section.split("```")[1].replace("ml-dsa", "ecdsa").splitlines()[1:]:
         wait_for(line, lambda line=line: [sh(f"cd {PACKAGING.parent} && {line}")])
+    wait_for("a node to fail to follow", lambda: "node.toml" in sh("kubectl -n qsfs logs qsfs-metad-2 -c join"))
+    obstacle.rmdir()
     wait_until_healthy()
     assert ids() == former_ids
     assert "ecdsa" in sh(f"{admin} certificate show")

@@ -1,5 +1,7 @@
 //! What the other crates of QSFS need from this one. It is not offered to other programs, and may change at any time.
 
+use qsfs_metad_storage::internal::datadir::{DataDir, FOLLOWING};
+use std::path::Path;
 use std::time::Duration;
 
 /// The data directory of a metadata node that runs as a service.
@@ -7,6 +9,12 @@ pub const METAD_DATA_DIR: &str = "/var/lib/qsfs/metad";
 
 /// The directory with the certificate of a metadata node or an agent, in its data directory.
 pub const IDENTITY_DIR: &str = "identity";
+
+/// Whether `qsfs certificate follow` was interrupted in this data directory, and must be repeated. The node may already
+/// have its new certificate.
+pub fn follow_was_interrupted(data: &Path) -> bool {
+    DataDir::has_mark(data, FOLLOWING)
+}
 
 /// Says what is wrong with a value and how to write it. clap puts the name of the option in front.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

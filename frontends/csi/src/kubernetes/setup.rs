@@ -3,7 +3,7 @@
 use super::{KubernetesApi, Secret};
 use anyhow::{Context as _, ensure};
 use qsfs_admin::cluster_file::{self, ADMIN};
-use qsfs_admin::internal::IDENTITY_DIR;
+use qsfs_admin::internal::{IDENTITY_DIR, follow_was_interrupted};
 use qsfs_admin::program;
 use qsfs_proto::api::Role;
 use qsfs_proto::clock::now_ms;
@@ -128,7 +128,7 @@ pub async fn join(api: &KubernetesApi, joining: &JoiningPod, admin: &Path) -> an
     program::run(&mut command).await.map(drop)
 }
 
-/// Lets a pod follow if the admin's cluster file has a newer authority than the pod.
+/// Lets a pod follow if the admin's cluster file has a newer authority than the pod, or if the pod has not finished.
 async fn follow_authority(pod: &JoiningPod, admin: &Path) -> anyhow::Result<()> {
     // The daemon does not need that file, and reports the faults of its own certificate.
     let (Ok(cluster), Ok(own)) = (
@@ -137,7 +137,7 @@ async fn follow_authority(pod: &JoiningPod, admin: &Path) -> anyhow::Result<()> 
     ) else {
         return Ok(());
     };
-    if !cluster.identity().has_newer_authority_than(&own) {
+    if !cluster.identity().has_newer_authority_than(&own) && !follow_was_interrupted(&pod.data) {
         return Ok(());
     }
     let token = create_token(&pod.role, admin).await?;

@@ -45,6 +45,9 @@ const DAMAGED_DIR: &str = "damaged";
 const RECOVERED_FILE: &str = "recovered.backup";
 /// Content of [`RENEWING_FILE`] during a recovery, when nothing is damaged.
 const RECOVERING: &str = "recovered from one survivor";
+/// Content of the file `renewing` while the node follows a new certificate authority. It is the command that finishes
+/// this.
+pub const FOLLOWING: &str = "qsfs certificate follow";
 /// Directories with the node's log and state, which a renewal replaces.
 const MEMORY: [&str; 3] = ["log", "state", "snapshot"];
 const LAYOUT_VERSION: u32 = 1;
@@ -385,7 +388,13 @@ impl DataDir {
     /// Whether the renewal in progress was begun with this reason.
     #[doc(hidden)]
     pub fn is_renewing_for(&self, reason: &str) -> bool {
-        fs::read_to_string(self.path.join(RENEWING_FILE)).is_ok_and(|why| why == reason)
+        Self::has_mark(&self.path, reason)
+    }
+
+    /// Like [`Self::is_renewing_for`], for a directory that is not locked.
+    #[doc(hidden)]
+    pub fn has_mark(path: &Path, reason: &str) -> bool {
+        fs::read_to_string(path.join(RENEWING_FILE)).is_ok_and(|why| why == reason)
     }
 
     /// Stores the key of a new certificate authority. Until the node has a certificate of that authority, it cannot be
