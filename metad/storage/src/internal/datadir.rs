@@ -47,6 +47,7 @@ const RECOVERED_FILE: &str = "recovered.backup";
 const RECOVERING: &str = "recovered from one survivor";
 /// Content of the file `renewing` while the node follows a new certificate authority. It is the command that finishes
 /// this.
+#[doc(hidden)]
 pub const FOLLOWING: &str = "qsfs certificate follow";
 /// Directories with the node's log and state, which a renewal replaces.
 const MEMORY: [&str; 3] = ["log", "state", "snapshot"];
