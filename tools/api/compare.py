@@ -30,6 +30,11 @@ class Fields:
     exhaustive: bool
 
 
+def is_internal(path: str) -> bool:
+    """The module `internal` of a crate is not offered to other programs, so its items may change."""
+    return "internal" in path.split("::")[1:2]
+
+
 def differences(old, new, later_releases=()):
     """New members of a type are reported only for the newest release that has the type."""
     later_types = {
@@ -41,7 +46,8 @@ def differences(old, new, later_releases=()):
         # The member is a field or a variant of the type, or a field of one of its variants.
         return difference.kind == "added" and any("::".join(parts[:-depth]) in later_types for depth in (1, 2))
 
-    return [difference for difference in Comparison(old, new).run() if not is_reported_later(difference)]
+    found = Comparison(old, new).run()
+    return [each for each in found if not is_reported_later(each) and not is_internal(each.path)]
 
 
 def growth(old: Workspace, new: Workspace) -> list[Difference]:
@@ -51,7 +57,7 @@ def growth(old: Workspace, new: Workspace) -> list[Difference]:
         return "#[doc(hidden)]" in str(item.attrs)
 
     hidden_modules = tuple(f"{path}::" for (path, _), item in new.public.items() if is_hidden(item))
-    released = {new.public[key] for key in old.public if key in new.public}
+    released = {new.public[key] for key in old.public if key in new.public and not is_internal(key[0])}
     found = {}
     # An item is reported once, under its shortest path.
     for key in sorted(new.public, key=lambda key: (key[0].count("::"), key)):
@@ -75,8 +81,8 @@ class Comparison:
         self.old = old
         self.new = new
         self.found = set()
-        # The shortest path comes first, and is the one under which the members of an item are reported.
-        self.paths = sorted(old.public, key=lambda key: (key[0].count("::"), key))
+        # The shortest offered path comes first, and is the one under which the members of an item are reported.
+        self.paths = sorted(old.public, key=lambda key: (is_internal(key[0]), key[0].count("::"), key))
         self.successors = {}
         self.names = {}
         for key in self.paths:
