@@ -100,9 +100,9 @@ dist *ARGS:
 deb:
     packaging/build-deb
 
-# Test that package in a container image and on six machines with systemd; needs root
-test-deb:
-    packaging/test/run
+# Test that package in a container image and on six machines with systemd; needs root. STEPS selects some
+test-deb *STEPS:
+    packaging/test/run {{STEPS}}
 
 # Drain, switch off and upgrade three real kubelets under a writing pod; needs root. ARGS: --ipv6, --quick
 test-kubernetes *ARGS:
