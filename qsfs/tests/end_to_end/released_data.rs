@@ -3,6 +3,7 @@
 use crate::emulation::ARM_PROGRAM;
 use crate::harness::PROGRAM;
 use aws_lc_rs::digest::{Context, SHA256};
+use qsfs_jepsen_tests::binary::tool;
 use qsfs_jepsen_tests::dev_cluster::skip_reason;
 use qsfs_jepsen_tests::metad::sandbox;
 use qsfs_jepsen_tests::s3::{GatewayProcess, S3Credentials};
@@ -15,6 +16,8 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
+/// The releases whose data is kept, oldest first.
+pub(crate) const RELEASES: [&str; 4] = ["1bb4389", "11cf0ff", "d4203de5", "7dc4f32f"];
 /// Compression window of the archives: 128 MiB.
 const WINDOW_LOG: u32 = 27;
 /// Directory in which the data was created; configuration files contain it.
@@ -25,14 +28,15 @@ fn program() -> PathBuf {
     std::env::var_os(ARM_PROGRAM).map_or_else(|| PROGRAM.into(), PathBuf::from)
 }
 
-fn released(name: &str) -> PathBuf {
+/// The path of a file such as `1bb4389/tree.sha256`.
+pub(crate) fn released(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR"))
         .join("../jepsen-tests/released")
         .join(name)
 }
 
 /// Extracts the directory in an archive to `to`.
-fn unpack(name: &str, to: &Path) {
+pub(crate) fn unpack(name: &str, to: &Path) {
     fs::create_dir_all(to).unwrap();
     let mut tar = Command::new("tar")
         .args(["-x", "--strip-components=2", "-C"])
@@ -114,8 +118,9 @@ fn tree(top: &Path, dir: &Path, lines: &mut BTreeSet<String>) {
     }
 }
 
+/// Compares a directory with a listing such as `1bb4389/tree.sha256`.
 #[track_caller]
-fn assert_complete(mount: &Path, listing: &str) {
+pub(crate) fn assert_complete(mount: &Path, listing: &str) {
     let expected = fs::read_to_string(released(listing)).unwrap();
     let expected: BTreeSet<String> = expected.lines().map(str::to_owned).collect();
     let mut found = BTreeSet::new();
@@ -128,34 +133,39 @@ fn assert_complete(mount: &Path, listing: &str) {
     );
 }
 
+/// Unpacks the cluster of a release, so that its daemons can start in `data`.
+fn prepare_cluster(release: &str, data: &Path) {
+    unpack(&format!("{release}/cluster.tar.zst"), data);
+    let agents = fs::read_dir(data)
+        .unwrap()
+        .map(|entry| entry.unwrap().path());
+    let mut configurations: Vec<PathBuf> = agents.map(|dir| dir.join("data/agent.toml")).collect();
+    configurations.retain(|file| file.exists());
+    assert_eq!(configurations.len(), 4);
+    for file in configurations {
+        let text = fs::read_to_string(&file).unwrap();
+        fs::write(&file, text.replace(FORMER_DATA, data.to_str().unwrap())).unwrap();
+    }
+    // The certificate of the cluster file expires in 2028.
+    let renew = ["certificate", "renew", "--authority"].map(str::to_owned);
+    let authority = data.join("metad-1/data").to_str().unwrap().to_owned();
+    let qsfs = qsfs_jepsen_tests::Binary::new(program(), data.join("home"));
+    qsfs.with_cluster(data.join("cluster.toml"))
+        .run([&renew[..], &[authority]].concat())
+        .ok();
+}
+
 /// Starts the cluster of a release, with the local data of its mount. Returns `None` outside of the sandbox of `test`.
 pub(crate) fn start(release: &str, test: &str) -> Option<DevCluster> {
     if skip_reason().is_some() || !sandbox::is_inside(test) {
         return None;
     }
-    let binary = &program();
-    let cluster = DevCluster::start_on(binary, DevOptions::default(), |data| {
-        unpack(&format!("{release}/cluster.tar.zst"), data);
-        let agents = fs::read_dir(data)
-            .unwrap()
-            .map(|entry| entry.unwrap().path());
-        let mut configurations: Vec<PathBuf> =
-            agents.map(|dir| dir.join("data/agent.toml")).collect();
-        configurations.retain(|file| file.exists());
-        assert_eq!(configurations.len(), 4);
-        for file in configurations {
-            let text = fs::read_to_string(&file).unwrap();
-            fs::write(&file, text.replace(FORMER_DATA, data.to_str().unwrap())).unwrap();
-        }
-        // The certificate of the cluster file expires in 2028.
-        let renew = ["certificate", "renew", "--authority"].map(str::to_owned);
-        let authority = data.join("metad-1/data").to_str().unwrap().to_owned();
-        let qsfs = qsfs_jepsen_tests::Binary::new(binary, data.join("home"));
-        qsfs.with_cluster(data.join("cluster.toml"))
-            .run([&renew[..], &[authority]].concat())
-            .ok();
-    });
-    Some(cluster)
+    let prepare = |data: &Path| prepare_cluster(release, data);
+    Some(DevCluster::start_on(
+        &program(),
+        DevOptions::default(),
+        prepare,
+    ))
 }
 
 /// Mounts a volume read-only, with only the backends and a recovery kit, and compares it with a listing.
@@ -191,6 +201,79 @@ fn read_snapshot(cluster: &DevCluster, release: &str) {
     assert_complete(&cluster.mount().join(".snapshots/first"), &listing);
 }
 
+/// Starts a gateway for the volume `team`, and reads its object with the stored access key.
+fn read_object(cluster: &DevCluster, release: &str) -> (GatewayProcess, S3Credentials) {
+    let mut serve = cluster.binary().command();
+    serve.args(cluster.words("s3 serve team --kit ~/dev/team.kit"));
+    let gateway = GatewayProcess::spawn(serve, &cluster.scratch("gateway"));
+    let key = fs::read_to_string(cluster.data().join("team.access-key")).unwrap();
+    let mut values = key.lines().map(|line| line.split_once('=').unwrap().1);
+    let key = json!({ "id": values.next(), "secret": values.next() });
+    let key: S3Credentials = serde_json::from_value(key).unwrap();
+    let object = gateway.client(&key).get("box/dir/text").ok();
+    assert_eq!(object.header("x-amz-meta-colour"), "green");
+    let listing = fs::read_to_string(released(&format!("{release}/team.sha256"))).unwrap();
+    assert!(listing.contains(&sha256(&object.body[..])));
+    (gateway, key)
+}
+
+/// Reads the volume `team` and its retained state from the backends.
+fn read_team(cluster: &DevCluster, release: &str, kit: &str) {
+    for (volume, listing) in [("team", "team"), ("team@1", "team-state-1")] {
+        assert_complete_elsewhere(cluster, volume, kit, &format!("{release}/{listing}.sha256"));
+    }
+}
+
+/// Checks what no listing shows: a hold, a pin, the read cache, a quota and a storage limit.
+fn assert_settings_of_0_8_0(cluster: &DevCluster) {
+    let ask = |command: &str| -> Value {
+        serde_json::from_str(&cluster.run(&format!("{command} --json")).ok().stdout).unwrap()
+    };
+    let snapshots = ask("snapshot list ~/mnt");
+    let mut snapshots = snapshots["snapshots"].as_array().unwrap().iter();
+    assert_eq!(
+        snapshots
+            .find(|snapshot| snapshot["name"] == "first")
+            .unwrap()["held"],
+        true
+    );
+    let cache = &ask("cache status ~/mnt")["cache"];
+    assert_eq!(cache["pinned"]["pins"][0]["path"], "docs", "{cache}");
+    assert!(
+        cache["read_cache"]["bytes"].as_u64().unwrap() >= 3_000_000,
+        "{cache}"
+    );
+    assert_eq!(cache["read_cache"]["damaged"], 0, "{cache}");
+    let quota =
+        json!({"limit_bytes": 5 << 20, "limit_files": 100, "used_bytes": 3, "used_files": 1});
+    assert_eq!(ask("quota get ~/mnt/limited")["quota"], quota);
+    assert_eq!(
+        ask("volume info team")["volume"]["storage"]["limit_bytes"],
+        5_u64 << 30
+    );
+}
+
+/// The mount that was killed continues with its owned trees and its queue.
+fn send_queue(cluster: &DevCluster, release: &str) {
+    let team = cluster.scratch("team");
+    cluster
+        .run("mount team ~/team --shared --kit ~/dev/team.kit --state-dir ~/dev/behind-state")
+        .ok();
+    cluster.run("sync ~/team").ok();
+    fs::write(team.join("owned/deep/new"), "new").unwrap();
+    cluster.run("umount ~/team").ok();
+    cluster
+        .run("mount team ~/team -o ro --kit ~/dev/team.kit --state-dir ~/state-sent")
+        .ok();
+    let queued = fs::read_to_string(released(&format!("{release}/queued.txt"))).unwrap();
+    assert_eq!(fs::read_to_string(team.join("queued/f")).unwrap(), queued);
+    assert_eq!(
+        fs::read_to_string(team.join("owned/deep/new")).unwrap(),
+        "new"
+    );
+    cluster.run("umount ~/team").ok();
+}
+
 #[test]
 fn the_cluster_of_1bb4389_is_read_completely() {
     let test = "released_data::the_cluster_of_1bb4389_is_read_completely";
@@ -218,31 +301,79 @@ fn the_cluster_of_d4203de5_is_read_completely() {
     };
     read_volume(&cluster, "d4203de5", "volume-2.kit");
     read_snapshot(&cluster, "d4203de5");
+    read_object(&cluster, "d4203de5").0.stop();
+    read_team(&cluster, "d4203de5", "team.kit");
+}
 
-    let mut serve = cluster.binary().command();
-    serve.args(cluster.words("s3 serve team --kit ~/dev/team.kit"));
-    let mut gateway = GatewayProcess::spawn(serve, &cluster.scratch("gateway"));
-    let key = fs::read_to_string(cluster.data().join("team.access-key")).unwrap();
-    let mut values = key.lines().map(|line| line.split_once('=').unwrap().1);
-    let key = json!({ "id": values.next(), "secret": values.next() });
-    let key: S3Credentials = serde_json::from_value(key).unwrap();
-    let object = gateway.client(&key).get("box/dir/text").ok();
-    assert_eq!(object.header("x-amz-meta-colour"), "green");
-    let listing = fs::read_to_string(released("d4203de5/team.sha256")).unwrap();
-    assert!(listing.contains(&sha256(&object.body[..])));
+#[test]
+fn the_cluster_of_7dc4f32f_is_read_completely() {
+    let test = "released_data::the_cluster_of_7dc4f32f_is_read_completely";
+    let Some(cluster) = start("7dc4f32f", test) else {
+        return;
+    };
+    assert_settings_of_0_8_0(&cluster);
+    read_volume(&cluster, "7dc4f32f", "volume-2.kit");
+    read_snapshot(&cluster, "7dc4f32f");
+    read_team(&cluster, "7dc4f32f", "team.paper");
+    send_queue(&cluster, "7dc4f32f");
+
+    // The access key of this release is sealed.
+    let (mut gateway, key) = read_object(&cluster, "7dc4f32f");
+    let rules = gateway.client(&key).get("box?lifecycle").ok();
+    let rule = ["ID", "Prefix", "Days", "Status"].map(|name| rules.elements(name).concat());
+    assert_eq!(rule, ["kept", "old/", "3", "Enabled"]);
+    let without_key = |object: &str| {
+        let url = format!("{}/box/{object}", gateway.url);
+        tool(cluster.base(), "curl", &["-s", "--noproxy", "*", &url]).stdout
+    };
+    assert_eq!(without_key("open/hello"), "hello");
+    assert!(without_key("dir/text").contains("AccessDenied"));
     gateway.stop();
-    assert_complete_elsewhere(&cluster, "team", "team.kit", "d4203de5/team.sha256");
-    assert_complete_elsewhere(
-        &cluster,
-        "team@1",
-        "team.kit",
-        "d4203de5/team-state-1.sha256",
-    );
+}
+
+/// The newest file is in no datafile of the backends, and the kit is put together from its parts.
+#[test]
+fn a_takeover_reads_the_tail_of_7dc4f32f() {
+    let test = "released_data::a_takeover_reads_the_tail_of_7dc4f32f";
+    if skip_reason().is_some() || !sandbox::is_inside(test) {
+        return;
+    }
+    let mut daemons = Daemons::new(&program());
+    let data = daemons.base().join("dev");
+    prepare_cluster("7dc4f32f", &data);
+    let metads = ["1", "2", "3"].map(|node| ("metad", node));
+    let agents = ["loc1-1", "loc1-2", "loc2-1", "loc2-2"].map(|node| ("agent", node));
+    for (role, node) in metads.into_iter().chain(agents) {
+        let name = format!("{role}-{node}");
+        let dir = daemons.path(&format!("dev/{name}/data"));
+        daemons.start(&name, &[role, "serve", "--data", &dir]);
+    }
+    let qsfs = daemons.binary().with_cluster(data.join("cluster.toml"));
+    qsfs.wait_status("all backends", |status| {
+        status
+            .backends
+            .iter()
+            .filter(|backend| backend.state == "up")
+            .count()
+            == 8
+    });
+
+    let [kit, mount] = ["combined.kit", "mnt"].map(|name| daemons.path(name));
+    let parts = [1, 2, 3].map(|part| daemons.path(&format!("dev/volume-2.kit.part{part}")));
+    qsfs.run([
+        "key", "combine", &parts[0], &parts[1], &parts[2], "--kit", &kit,
+    ])
+    .ok();
+    fs::create_dir(&mount).unwrap();
+    qsfs.run(["mount", "dev", &mount, "--kit", &kit, "--takeover"])
+        .ok();
+    assert_complete(Path::new(&mount), "7dc4f32f/tree.sha256");
+    qsfs.run(["umount", &mount]).ok();
 }
 
 #[test]
 fn the_0_db_of_every_release_is_read_completely() {
-    for release in ["1bb4389", "11cf0ff", "d4203de5"] {
+    for release in RELEASES {
         read_0_db(release);
     }
 }
