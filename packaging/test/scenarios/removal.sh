@@ -6,7 +6,7 @@ echo "a removal disables all services, and the next installation says how to get
 on m1 'systemctl enable qsfs-s3@photos; apt-get remove -y qsfs >/dev/null'
 on m1 '[ -z "$(find /etc/systemd/system -type l -name "qsfs-*")" ]; ! mountpoint -q /mnt/photos'
 install_package m1
-advice=$(grep -o 'systemctl enable --now .*' "$work/log")
+advice=$(grep -o 'systemctl enable --now [[:print:]]*' "$work/log")
 diff <(echo "$advice") - <<<'systemctl enable --now qsfs-metad qsfs-mount@photos qsfs-s3@photos'
 # A gateway cannot run beside a mount that is not shared.
 on m1 "${advice% qsfs-s3@photos}"
