@@ -39,6 +39,7 @@ mod pending;
 mod pipeline;
 mod queue;
 mod read;
+pub(crate) mod read_only;
 mod settings;
 mod shared_disk;
 mod snapshot;

@@ -27,6 +27,8 @@ pub mod data_dir;
 pub mod engine;
 mod hex;
 pub mod import;
+#[doc(hidden)]
+pub mod internal;
 mod keepalive;
 pub mod relay;
 pub mod server;
