@@ -16,6 +16,8 @@
 
 mod ensemble;
 pub mod entry;
+#[doc(hidden)]
+pub mod internal;
 pub mod protocol;
 pub mod reader;
 pub mod replica;

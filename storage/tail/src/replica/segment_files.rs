@@ -15,7 +15,7 @@ const FILE_BYTES: u64 = 16 << 20;
 const KIND_ENTRY: u8 = 1;
 const FENCE_FILE: &str = "fenced";
 
-const fn header(first: u64) -> DatafileHeader {
+pub(super) const fn header(first: u64) -> DatafileHeader {
     DatafileHeader {
         purpose: *b"QSTL",
         id: first,

@@ -1,0 +1,62 @@
+//! Reads the copies of a tail on a backend's disk without changing them, also while an agent uses them.
+
+use super::parse_name;
+use super::segment_files::header;
+use qsfs_disk::datafile::{Datafile, DatafileError, DatafileReader};
+use qsfs_disk::media::{DiskMedia, Media};
+use qsfs_types::api::SegmentId;
+use qsfs_zstor::id::VolumeId;
+use std::io::ErrorKind;
+use std::path::Path;
+use std::sync::Arc;
+
+/// One file of one copy of a segment.
+#[derive(Debug)]
+pub struct StoredTailFile {
+    /// The segment that the file belongs to.
+    pub segment: SegmentId,
+    /// The number of the entry in its first frame.
+    pub first: u64,
+    /// Reads the entries that the file had when it was opened, even if the agent removes it. `None` if the file cannot
+    /// be read.
+    pub reader: Option<DatafileReader>,
+}
+
+impl StoredTailFile {
+    /// Opens all files of a volume's tail in the directory of a [`super::ReplicaStore`].
+    pub fn open_all(dir: &Path, volume: VolumeId) -> Vec<Self> {
+        let media: Arc<dyn Media> = Arc::new(DiskMedia);
+        let mut files = Vec::new();
+        for name in media.list(dir).unwrap_or_default() {
+            let Some((_, segment)) = parse_name(&name).filter(|(of, _)| *of == volume) else {
+                continue;
+            };
+            let dir = dir.join(name);
+            for name in media.list(&dir).unwrap_or_default() {
+                let Ok(first) = u64::from_str_radix(&name, 16) else {
+                    continue;
+                };
+                let opened = Datafile::inspect(&media, &dir.join(name), header(first), &mut |_| {});
+                let reader = match opened {
+                    Ok((reader, _)) => Some(reader),
+                    Err(DatafileError::NoHeader {
+                        never_born: true, ..
+                    }) => continue,
+                    // The agent has removed the file, because its entries are committed.
+                    Err(DatafileError::Io { source, .. })
+                        if source.kind() == ErrorKind::NotFound =>
+                    {
+                        continue;
+                    }
+                    Err(_) => None,
+                };
+                files.push(Self {
+                    segment,
+                    first,
+                    reader,
+                });
+            }
+        }
+        files
+    }
+}
