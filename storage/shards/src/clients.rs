@@ -1,5 +1,6 @@
 //! Connections to all backends, and reads of single pieces through them.
 
+use crate::source::PieceSource;
 use bytes::Bytes;
 use futures::stream::{self, StreamExt};
 use parking_lot::Mutex;
@@ -12,6 +13,7 @@ use qsfs_zstor::codec::Stripe;
 use qsfs_zstor::id::BackendId;
 use qsfs_zstor::piece::{PIECE_HEADER_BYTES, PieceHeader, PieceKey, verify_piece};
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 const _: () = assert!(qsfs_zdb::server::PEEK_BYTES == PIECE_HEADER_BYTES);
 /// Maximum number of headers in one request. A hard disk must be able to seek to all of them before its silence counts
@@ -51,6 +53,10 @@ pub fn agent_client(endpoint: &str, identity: &Identity) -> Result<ZdbClient, Tl
 pub struct ShardClients {
     clients: BTreeMap<BackendId, ZdbClient>,
     failed: Mutex<BTreeMap<BackendId, ClientError>>,
+    /// The backends that are read without their agents.
+    sources: BTreeMap<BackendId, Arc<dyn PieceSource>>,
+    /// Has the pieces of all other backends, wherever a record places them.
+    common_source: Option<Arc<dyn PieceSource>>,
 }
 
 impl ShardClients {
@@ -73,7 +79,50 @@ impl ShardClients {
                 .map(|backend| (backend.id, connect(&backend.address)))
                 .collect(),
             failed: Mutex::default(),
+            sources: BTreeMap::new(),
+            common_source: None,
         })
+    }
+
+    /// Reads all pieces from one source, and connects to no backend.
+    #[doc(hidden)]
+    pub fn of_source(source: Arc<dyn PieceSource>) -> Self {
+        Self {
+            clients: BTreeMap::new(),
+            failed: Mutex::default(),
+            sources: BTreeMap::new(),
+            common_source: Some(source),
+        }
+    }
+
+    /// Reads the pieces of a backend from this source instead of its agent.
+    #[doc(hidden)]
+    pub fn read_from(&mut self, backend: BackendId, source: Arc<dyn PieceSource>) {
+        self.clients.remove(&backend);
+        self.sources.insert(backend, source);
+    }
+
+    /// Returns about how many pieces a backend has, or 0 if it does not answer.
+    #[doc(hidden)]
+    pub async fn count_pieces(&self, backend: BackendId) -> u64 {
+        match self.source(backend) {
+            Some(source) => source.pieces(),
+            None => {
+                let info = async { self.client(backend)?.nsinfo().await }.await;
+                info.map_or(0, |info| info.entries)
+            }
+        }
+    }
+
+    pub(crate) fn source(&self, backend: BackendId) -> Option<&dyn PieceSource> {
+        let source = self.sources.get(&backend).or(self.common_source.as_ref());
+        source.map(Arc::as_ref)
+    }
+
+    /// Fails if the backend has failed.
+    pub(crate) fn check(&self, backend: BackendId) -> Result<(), ClientError> {
+        let failed = self.failed.lock().get(&backend).cloned();
+        failed.map_or(Ok(()), Err)
     }
 
     /// Sends all requests in this class of traffic.
@@ -87,9 +136,7 @@ impl ShardClients {
 
     /// The client of a backend that has not failed.
     pub fn client(&self, backend: BackendId) -> Result<&ZdbClient, ClientError> {
-        if let Some(error) = self.failed.lock().get(&backend) {
-            return Err(error.clone());
-        }
+        self.check(backend)?;
         self.clients
             .get(&backend)
             .ok_or_else(|| ClientError::Unreachable {
@@ -128,12 +175,18 @@ impl ShardClients {
         stripe: &Stripe,
         key: PieceKey,
     ) -> Result<(PieceHeader, Bytes), PieceFault> {
-        let value = self.get(backend, key).await?;
-        let (header, _) = verify_piece(&value).map_err(|_| PieceFault::Corrupt)?;
+        let (header, payload) = match self.source(backend) {
+            Some(source) => source.piece(key).await?,
+            None => {
+                let value = self.get(backend, key).await?;
+                let (header, _) = verify_piece(&value).map_err(|_| PieceFault::Corrupt)?;
+                (header, value.slice(PIECE_HEADER_BYTES..))
+            }
+        };
         header
             .expect(stripe, key.shard, key.piece)
             .map_err(|_| PieceFault::Corrupt)?;
-        Ok((header, value.slice(PIECE_HEADER_BYTES..)))
+        Ok((header, payload))
     }
 
     /// Returns the lengths of the first `count` pieces of the shard that `first` belongs to. Returns `None` if the
@@ -156,6 +209,26 @@ impl ShardClients {
         }
     }
 
+    async fn starts_from(
+        &self,
+        backend: BackendId,
+        source: &dyn PieceSource,
+        keys: &[PieceKey],
+    ) -> Vec<Result<Bytes, PieceFault>> {
+        let mut starts = Vec::new();
+        for key in keys {
+            starts.push(source.start(*key).await);
+        }
+        if starts.contains(&Err(PieceFault::Unreachable)) {
+            let error = ClientError::Unreachable {
+                endpoint: backend.to_string(),
+                reason: "its directory cannot be read".to_owned(),
+            };
+            self.note_failed(backend, error);
+        }
+        starts
+    }
+
     /// Reads the headers of these pieces. Returns each header both decoded and as raw bytes.
     pub(crate) async fn headers(
         &self,
@@ -164,6 +237,10 @@ impl ShardClients {
     ) -> Vec<Result<(PieceHeader, Bytes), PieceFault>> {
         let mut starts = Vec::new();
         for keys in keys.chunks(PEEK_KEYS) {
+            if let Some(source) = self.source(backend) {
+                starts.extend(self.starts_from(backend, source, keys).await);
+                continue;
+            }
             let raw: Vec<_> = keys.iter().map(PieceKey::to_bytes).collect();
             let raw: Vec<&[u8]> = raw.iter().map(|key| &key[..]).collect();
             match async { self.client(backend)?.peek(&raw).await }.await {

@@ -10,6 +10,7 @@ mod known;
 mod object;
 mod progress;
 pub mod scan;
+mod source;
 pub mod stripes;
 
 pub use clients::{PieceFault, ShardClients, agent_client};

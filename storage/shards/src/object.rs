@@ -104,9 +104,7 @@ pub struct StoredObject<'a> {
     record: &'a EncodingRecord,
     /// The authenticated header, which describes the chunks.
     pub header: ObjectHeader,
-    opener: ChunkOpener,
-    /// The pieces of the last read. The next chunk begins in one of them.
-    last_pieces: Mutex<Pieces>,
+    reader: ObjectReader,
 }
 
 impl<'a> StoredObject<'a> {
@@ -116,38 +114,96 @@ impl<'a> StoredObject<'a> {
         record: &'a EncodingRecord,
         key: &VolumeKey,
     ) -> Result<Self, ShardsError> {
+        let reader = ObjectReader::open(clients, record, key).await?;
+        Ok(Self {
+            clients,
+            record,
+            header: reader.header.clone(),
+            reader,
+        })
+    }
+
+    /// Reads and decrypts one chunk.
+    pub async fn chunk(&self, chunk: u32) -> Result<Vec<u8>, ShardsError> {
+        let chunks = chunk..chunk + 1;
+        self.reader.chunks(self.clients, self.record, chunks).await
+    }
+}
+
+/// The part of a [`StoredObject`] that borrows nothing, and so can be kept in a cache. Every call must get the record
+/// with which the reader was opened.
+pub struct ObjectReader {
+    header: ObjectHeader,
+    opener: ChunkOpener,
+    /// The pieces of the row in which the last read ended. The next chunk begins in one of them.
+    last_pieces: Mutex<Pieces>,
+}
+
+impl ObjectReader {
+    /// Reads and authenticates the header.
+    pub async fn open(
+        clients: &ShardClients,
+        record: &EncodingRecord,
+        key: &VolumeKey,
+    ) -> Result<Self, ShardsError> {
         let stripe = Stripe::of(record)?;
         let range = 0..stripe.object_header_bytes() as u64;
         let mut pieces = Pieces::new();
         let bytes = clients.read(record, range, &mut pieces).await?;
         let (header, key) = stripe.open_header(key, &bytes)?;
         Ok(Self {
-            clients,
-            record,
             opener: ChunkOpener::new(&key, header.ids()),
             header,
             last_pieces: Mutex::new(pieces),
         })
     }
 
-    /// Reads and decrypts one chunk.
-    pub async fn chunk(&self, chunk: u32) -> Result<Vec<u8>, ShardsError> {
-        let range = self.header.object_range(chunk..chunk + 1);
-        let mut pieces = std::mem::take(&mut *self.last_pieces.lock());
-        let cipher = self.clients.read(self.record, range, &mut pieces).await?;
+    /// Reads and decrypts a range of the plaintext. The result is shorter if the plaintext ends before the range.
+    pub async fn read(
+        &self,
+        clients: &ShardClients,
+        record: &EncodingRecord,
+        range: Range<u64>,
+    ) -> Result<Bytes, ShardsError> {
+        let chunks = self.header.chunks_covering(range.clone());
+        let first = u64::from(chunks.start) * u64::from(self.header.chunk_bytes());
+        let plain = Bytes::from(self.chunks(clients, record, chunks).await?);
+        let at = |offset: u64| index(offset - first).min(plain.len());
+        Ok(plain.slice(at(range.start)..at(range.end)))
+    }
+
+    async fn chunks(
+        &self,
+        clients: &ShardClients,
+        record: &EncodingRecord,
+        chunks: Range<u32>,
+    ) -> Result<Vec<u8>, ShardsError> {
+        let range = self.header.object_range(chunks.clone());
+        let mut pieces = self.last_pieces.lock().clone();
+        let mut cipher = clients.read(record, range, &mut pieces).await?;
         *self.last_pieces.lock() = pieces;
-        Ok(self.opener.open(
-            chunk,
-            self.header.entry(chunk),
-            self.header.plain_bytes_of(chunk),
-            cipher,
-        )?)
+        let plain_bytes = chunks.clone().map(|at| self.header.plain_bytes_of(at));
+        let mut plain = Vec::with_capacity(plain_bytes.sum());
+        let mut rest = &mut cipher[..];
+        for chunk in chunks {
+            let entry = self.header.entry(chunk);
+            let bytes = self.header.plain_bytes_of(chunk);
+            let stored;
+            (stored, rest) = rest.split_at_mut(rest.len().min(entry.cipher_bytes as usize));
+            if entry.compressed {
+                plain.extend_from_slice(&self.opener.open(chunk, entry, bytes, stored.to_vec())?);
+            } else {
+                let length = self.opener.decrypt(chunk, entry, bytes, stored)?;
+                plain.extend_from_slice(&stored[..length]);
+            }
+        }
+        Ok(plain)
     }
 }
 
 impl ShardClients {
     /// Reads a range of an object. Pieces that are in `pieces` are not fetched again. Afterwards, `pieces` holds the
-    /// pieces of this range.
+    /// pieces of the row in which this range ends.
     async fn read(
         &self,
         record: &EncodingRecord,
@@ -164,6 +220,8 @@ impl ShardClients {
         loop {
             let needed = plan.needed()?;
             if needed.is_empty() {
+                let last_row = slices.last().map(|slice| slice.piece);
+                pieces.retain(|piece, _| Some(piece.piece) == last_row);
                 return Ok(plan.assemble());
             }
             let read = |PieceRef { shard, piece }| {

@@ -119,7 +119,10 @@ pub async fn scan_knowing(
         Some(cursor)
     };
     let mut cursor = None;
-    let name = format!("backend-{backend}-{:x}", records.fingerprint());
+    let mut name = format!("backend-{backend}-{:x}", records.fingerprint());
+    if let Some(source) = clients.source(backend) {
+        name += &format!("-{:x}", source.fingerprint());
+    }
     let mut saved = ProgressFile::open(&work_dir.join(name), |page| cursor = add(page))?;
     loop {
         match next_page(clients, backend, records, cursor.as_deref()).await {
@@ -186,13 +189,17 @@ async fn next_page(
     records: &KnownRecords<'_>,
     cursor: Option<&[u8]>,
 ) -> Result<Option<SavedPage>, ClientError> {
-    let Some(page) = clients.client(backend)?.scan(cursor).await? else {
+    let page = match clients.source(backend) {
+        Some(source) => source.scan(cursor)?,
+        None => clients.client(backend)?.scan(cursor).await?,
+    };
+    let Some(page) = page else {
         return Ok(None);
     };
     let (known, keys) = records.split(&page.entries);
     let mut found = clients.headers(backend, &keys).await;
     // Fail if the backend has failed meanwhile, so that its unread pieces are not saved as damaged.
-    clients.client(backend)?;
+    clients.check(backend)?;
     found.retain(|header| *header != Err(PieceFault::Missing));
     Ok(Some((
         page.cursor,
