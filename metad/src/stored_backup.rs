@@ -28,6 +28,18 @@ pub async fn fetch(
     clients: &ShardClients,
     path: &Path,
 ) -> Result<(), LabelError> {
+    fetch_without_key(label, backup, clients, path).await?;
+    label.save_key(path)
+}
+
+/// Like [`fetch`], for a backup that is only read. The key of the certificate authority is written nowhere.
+#[doc(hidden)]
+pub async fn fetch_without_key(
+    label: &ClusterLabel,
+    backup: &StoredBackup,
+    clients: &ShardClients,
+    path: &Path,
+) -> Result<(), LabelError> {
     match backup.base_ms() {
         None => fetch_parts(label, backup, clients, &[], path).await?,
         Some(base_ms) => {
@@ -47,7 +59,7 @@ pub async fn fetch(
             combined?;
         }
     }
-    label.save_key(path)
+    Ok(())
 }
 
 /// Writes the parts of a backup to a file, without the `prefix` with which they must begin.
