@@ -31,7 +31,7 @@ use stripes::{BadStripe, StripeChecker, recorded_sizes};
 const LOOKS_MAX: usize = 4;
 /// The highest datafile id that may have been used twice. Older versions counted ids from 1, and could reuse an id.
 /// Higher ids are unique, so the contents of their datafiles need no comparison with the journal.
-const COUNTED_ID_MAX: DatafileId = DatafileId(1 << 28);
+pub(crate) const COUNTED_ID_MAX: DatafileId = DatafileId(1 << 28);
 
 /// How thoroughly a volume is checked, and whether it is repaired.
 pub struct FsckOptions<'a> {

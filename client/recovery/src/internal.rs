@@ -1,3 +1,15 @@
 //! What the other crates of QSFS need from this one. It is not offered to other programs, and may change at any time.
 
+pub use crate::disks::index::{DiskDamage, PieceIndex};
+pub use crate::disks::remark::StateRemark;
+pub use crate::disks::state::{LabelFacts, WantedState};
+pub use crate::disks::volume::{DiskVolume, EndangeredFiles, VolumeDisks, newest_tail_ms};
+pub use crate::disks::{BackendFiles, DiskError};
+pub use crate::extract::finish::CopiedFiles;
+pub use crate::extract::plan::list_path;
+pub use crate::extract::report::{ExtractReport, FileFault, FileProblem, escaped};
+pub use crate::extract::work_dir::ExtractDir;
+pub use crate::extract::{ExtractProgress, extract};
 pub use crate::fsck::progress::FsckProgress;
+pub use crate::salvage::meta_file::UnusableMeta;
+pub use crate::scratch_table::ScratchError;

@@ -2,7 +2,9 @@
 //!
 //! | module | command | purpose |
 //! | --- | --- | --- |
+//! | `disks` | `qsfs mount --from` | reads a volume from the directories of its backends, without a cluster |
 //! | [`drill`] | `qsfs drill` | compares a volume that was mounted from its kit with the live one, on a schedule |
+//! | `extract` | `qsfs extract` | copies the files of such a volume to an ordinary directory |
 //! | [`fsck`] | `qsfs fsck` | checks the shards, journals and namespace of a volume |
 //! | [`plan`] | `qsfs recover` | decides with which records the metadata service is rebuilt, and what is missing |
 //! | [`salvage`] | `qsfs recover` | finds the newest complete state and the retained states of one volume |
@@ -16,10 +18,14 @@
 )]
 
 mod compat;
+mod disks;
 pub mod drill;
+mod extract;
 pub mod fsck;
 #[doc(hidden)]
 pub mod internal;
+mod local_file;
 pub mod plan;
 pub mod salvage;
+mod scratch_table;
 pub mod unpushed;

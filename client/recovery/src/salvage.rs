@@ -5,36 +5,37 @@
 //! linked by their sequence numbers. If a journal refers to data from a different epoch, that data must match the
 //! checksum in the journal.
 
-mod branches;
-mod chain;
+pub(crate) mod branches;
+pub(crate) mod chain;
 mod history;
+pub(crate) mod meta_file;
 
 pub use history::{HistorySources, SalvagedHistory};
 
 use crate::plan::FoundStripes;
-use chain::{MetaSpan, chain_to, predecessors};
+use chain::{MetaSpan, chain_to, is_left_behind, predecessors};
+use meta_file::UnusableMeta;
 use qsfs_disk::media::{DiskMedia, Media};
-use qsfs_fs::namespace::{Namespace, Operation};
+use qsfs_fs::namespace::{Namespace, NamespaceError};
 use qsfs_fs::store_api::DataExtent;
 use qsfs_proto::api::{Head, Volume};
 use qsfs_shards::stripes::FoundStripe;
 use qsfs_shards::{ShardClients, ShardsError, StoredObject};
 use qsfs_volume::error::MountError;
-use qsfs_volume::recover::replay::{MetaDatafile, checkpoint_in, load_checkpoint, visit};
-use qsfs_volume::store::append::KIND_RECORD;
-use qsfs_volume::store::io_error;
+use qsfs_volume::recover::replay::{MetaDatafile, load_checkpoint, visit};
 use qsfs_zstor::id::{DatafileId, Epoch, Stream};
 use qsfs_zstor::key::VolumeKey;
 use qsfs_zstor::record::EncodingRecord;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::Write;
 use std::path::Path;
 use std::sync::Arc;
 
 /// How many of the newest journals may be left out because their data is missing. An interrupted push leaves at most
 /// this many, so missing data of an older journal is a loss.
 const LEFT_OUT_MAX: usize = 3;
+/// A restore or a recovery of metad raises the epoch of every volume by at least this much. A takeover raises it by 1.
+const RESTORE_EPOCH_GAP: u64 = 1_000;
 
 /// The newest state of a volume that the backends hold.
 #[derive(Debug, Default)]
@@ -80,6 +81,10 @@ struct NewestState<'a> {
     epoch: Epoch,
     /// The datafiles that its files and snapshots use.
     used: BTreeSet<DatafileId>,
+    /// Its checkpoint or first journal, and the journals after it.
+    chain: Vec<MetaSpan>,
+    /// Whether it has any file, or shows that it had one.
+    has_files: bool,
 }
 
 /// A namespace, and the meta datafiles that were replayed into it.
@@ -150,13 +155,87 @@ impl<'a> Search<'a> {
         versions.rev().map(|(_, one)| *one).collect()
     }
 
+    async fn choose(
+        &self,
+        versions: &[&'a FoundStripe],
+        epoch: Epoch,
+        extent: Option<DataExtent>,
+    ) -> Option<&'a FoundStripe> {
+        choose(
+            self.salvage.clients,
+            self.salvage.key,
+            versions,
+            (epoch, extent),
+        )
+        .await
+    }
+
+    /// Returns the newest state. An earlier recovery that could not read enough backends does not hide it.
     async fn newest(&mut self) -> Result<NewestState<'a>, MountError> {
         let volume = self.salvage.volume;
-        let known = volume.head;
+        let mut best = self.newest_from(volume.head, self.oldest_writer()).await?;
+        let began_anew = best.chain.first().filter(|root| root.first == Some(1));
+        if let Some(epoch) = began_anew.map(|root| root.epoch)
+            && !best.has_files
+            && best.state.problems.is_empty()
+            && self.metas.keys().any(|(_, other)| *other < epoch)
+        {
+            // Somebody has mounted the empty volume that such a recovery had left.
+            self.metas.retain(|(_, other), _| *other < epoch);
+            let mut former = self.newest_from(Head::default(), Epoch(0)).await?;
+            if former.has_files {
+                let note =
+                    "the volume had begun anew without files; its former files are brought back";
+                former.state.notes.push(note.to_owned());
+                return Ok(former);
+            }
+            best.state.problems = former.state.problems;
+        }
+        best.state.notes.extend(self.other_history(&best.chain));
+        Ok(best)
+    }
+
+    /// Returns the oldest epoch whose journals can continue the known head.
+    ///
+    /// A writer commits nothing after the next writer has begun, so this is usually the known epoch. But a restore
+    /// raises the epoch although its head may be old. Until something is written, the journals before it still count.
+    fn oldest_writer(&self) -> Epoch {
+        let volume = self.salvage.volume;
+        let newest = self.metas.keys().map(|(_, epoch)| *epoch).max();
+        if newest.is_none_or(|newest| volume.epoch.0.saturating_sub(newest.0) < RESTORE_EPOCH_GAP) {
+            return volume.epoch;
+        }
+        let of_head = self
+            .metas
+            .keys()
+            .filter(|(id, _)| *id == volume.head.datafile);
+        of_head.map(|(_, epoch)| *epoch).max().unwrap_or_default()
+    }
+
+    /// Names the newest journal that a restore has left behind, if the volume was written afterwards.
+    fn other_history(&self, chain: &[MetaSpan]) -> Option<String> {
+        let head = chain.last()?;
+        let is_other = |name: &&(DatafileId, Epoch)| {
+            let span = self.fetched.get(*name).and_then(Option::as_ref);
+            head.epoch.0.saturating_sub(name.1.0) >= RESTORE_EPOCH_GAP
+                && is_left_behind(chain, **name, span.map(|(span, _)| span))
+        };
+        let others = self.metas.keys().filter(is_other);
+        let (id, _) = others.max_by_key(|(id, epoch)| (*epoch, *id))?;
+        Some(format!(
+            "the volume was written after an earlier recovery, which had left changes behind; `qsfs extract --state \
+             journal-{id}` gets those files from the disks"
+        ))
+    }
+
+    /// Returns the newest state from the `known` head on. Later journals count only from the epoch `oldest_writer` on.
+    async fn newest_from(
+        &mut self,
+        known: Head,
+        oldest_writer: Epoch,
+    ) -> Result<NewestState<'a>, MountError> {
         let spans = self.spans_from(known.recover_from).await?;
-        // A writer commits nothing after the next writer has begun. So a journal after the known head cannot be the
-        // head if its epoch is older than the known epoch.
-        let may_be_head = |id, epoch| id <= known.datafile || epoch >= volume.epoch;
+        let may_be_head = |id, epoch| id <= known.datafile || epoch >= oldest_writer;
         let links = predecessors(&spans);
         let mut heads: Vec<_> = links
             .keys()
@@ -272,6 +351,8 @@ impl<'a> Search<'a> {
 
     async fn state_at(&mut self, chain: &[MetaSpan]) -> Result<NewestState<'a>, MountError> {
         let (uses, time_s) = self.replay(chain)?;
+        let namespace = self.replay.as_ref().map(|replay| &replay.namespace);
+        let has_files = namespace.map(is_blank).transpose()? == Some(false);
         let head = Head {
             datafile: chain[chain.len() - 1].id,
             recover_from: chain[0].id,
@@ -306,7 +387,7 @@ impl<'a> Search<'a> {
                 records.extend(unused.and_then(|one| one.record.as_ref()));
                 continue;
             };
-            let chosen = self.salvage.choose(&versions, epoch, extent).await;
+            let chosen = self.choose(&versions, epoch, extent).await;
             if let (Some(one), 2..) = (chosen, versions.len()) {
                 state.notes.push(format!(
                     "datafile {id} was stored in {} epochs; the version of epoch {} fits the journal and is used",
@@ -326,6 +407,8 @@ impl<'a> Search<'a> {
             records,
             epoch: chain[chain.len() - 1].epoch,
             used: uses.into_keys().collect(),
+            chain: chain.to_vec(),
+            has_files,
         })
     }
 }
@@ -364,80 +447,51 @@ impl Salvage<'_> {
         let Some(record) = &found.record else {
             return Ok(None);
         };
-        let Ok(object) = StoredObject::open(self.clients, record, self.key).await else {
-            return Ok(None);
-        };
-        let id = record.datafile;
-        let epoch = record.epoch;
-        let file = self.meta_file(id, epoch);
-        let failed = |source| io_error("write", &file.path, source);
-        let mut out = std::fs::File::create(&file.path).map_err(failed)?;
-        for chunk in 0..object.header.chunks() {
-            let Ok(plain) = object.chunk(chunk).await else {
-                return Ok(None);
-            };
-            out.write_all(&plain).map_err(failed)?;
-        }
-        // Whoever has the key can store any bytes as a journal.
-        let read = read_span(&file, epoch).unwrap_or_else(|error| {
+        let file = self.meta_file(record.datafile, record.epoch);
+        let fetched = meta_file::fetch(self.clients, self.key, record, &file).await?;
+        if let Err(error @ UnusableMeta::Invalid(_)) = &fetched {
             tracing::warn!(%error, "a journal is not used");
-            None
-        });
-        Ok(read.filter(|(span, _)| span.first != Some(0) && span.last < u64::MAX))
-    }
-
-    /// Chooses the version of a datafile that a meta datafile of this epoch refers to. `versions` is sorted from the
-    /// newest to the oldest.
-    async fn choose<'a>(
-        &self,
-        versions: &[&'a FoundStripe],
-        epoch: Epoch,
-        extent: Option<DataExtent>,
-    ) -> Option<&'a FoundStripe> {
-        let usual = versions
-            .iter()
-            .find(|one| one.stripe.ids().epoch <= epoch)
-            .copied();
-        let Some(extent) =
-            extent.filter(|_| usual.is_none_or(|one| one.stripe.ids().epoch != epoch))
-        else {
-            return usual;
-        };
-        for one in usual.iter().chain(versions) {
-            if let Some(record) = &one.record
-                && checksum(self.clients, self.key, record, extent)
-                    .await
-                    .is_ok_and(|crc| crc == extent.crc)
-            {
-                return Some(one);
-            }
         }
-        None
+        Ok(fetched.ok())
     }
 }
 
-fn read_span(file: &MetaDatafile, epoch: Epoch) -> Result<Option<(MetaSpan, u64)>, MountError> {
-    let media: Arc<dyn Media> = Arc::new(DiskMedia);
-    let span_of = |first, last| MetaSpan {
-        id: file.id,
-        epoch,
-        first,
-        last,
+/// Whether a namespace has no file, no snapshot with a file, and no trace of file contents.
+pub(crate) fn is_blank(namespace: &Namespace) -> Result<bool, NamespaceError> {
+    Ok(namespace.inodes() == 1
+        && namespace
+            .snapshots()?
+            .iter()
+            .all(|snapshot| snapshot.inodes == 1)
+        && namespace.live_datafiles()?.is_empty())
+}
+
+/// Chooses the version of a datafile that a meta datafile of this epoch refers to. `versions` is sorted from the newest
+/// to the oldest.
+pub(crate) async fn choose<'a>(
+    clients: &ShardClients,
+    key: &VolumeKey,
+    versions: &[&'a FoundStripe],
+    (epoch, extent): (Epoch, Option<DataExtent>),
+) -> Option<&'a FoundStripe> {
+    let usual = versions
+        .iter()
+        .find(|one| one.stripe.ids().epoch <= epoch)
+        .copied();
+    let Some(extent) = extent.filter(|_| usual.is_none_or(|one| one.stripe.ids().epoch != epoch))
+    else {
+        return usual;
     };
-    let mut span = checkpoint_in(&media, file)?.map(|last| span_of(None, last));
-    let mut time_ms = 0;
-    visit(&media, file, |frame| {
-        if frame.kind == KIND_RECORD {
-            let Operation { sequence, time, .. } = Operation::decode(frame.payload)?;
-            span.get_or_insert(span_of(Some(sequence), sequence)).last = sequence;
-            let whole_ms = u64::try_from(time.seconds)
-                .unwrap_or(0)
-                .saturating_mul(1_000);
-            time_ms = whole_ms.saturating_add(u64::from(time.nanos / 1_000_000));
+    for one in usual.iter().chain(versions) {
+        if let Some(record) = &one.record
+            && checksum(clients, key, record, extent)
+                .await
+                .is_ok_and(|crc| crc == extent.crc)
+        {
+            return Some(one);
         }
-        Ok(())
-    })?;
-    Ok(span.map(|span| (span, time_ms)))
+    }
+    None
 }
 
 /// Reads an extent from its shards and returns its CRC-32. Bad shards are not reported to metad.

@@ -72,8 +72,7 @@ impl BackendScan<'_> {
     ) -> Result<FoundPieces, ShardsError> {
         let known = KnownRecords::new(known);
         let scan_one = async |id| {
-            let info = async { self.clients.client(id)?.nsinfo().await }.await;
-            expect(info.map_or(0, |info| info.entries));
+            expect(self.clients.count_pieces(id).await);
             scan_knowing(self.clients, id, &known, self.work_dir.path(), progress).await
         };
         let scanned =

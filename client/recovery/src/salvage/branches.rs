@@ -8,11 +8,11 @@ use std::collections::BTreeMap;
 
 /// The first epoch of each branch but the first, with the journal that the branch continues.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Branches<'a>(pub(super) &'a BTreeMap<Epoch, DatafileId>);
+pub(crate) struct Branches<'a>(pub(crate) &'a BTreeMap<Epoch, DatafileId>);
 
 /// The journals from which one branch descends, and its own.
 #[derive(Debug)]
-pub(super) struct Lineage<'a> {
+pub(crate) struct Lineage<'a> {
     branches: Branches<'a>,
     /// The highest id that is inherited from each branch.
     limits: BTreeMap<Epoch, DatafileId>,
@@ -20,7 +20,7 @@ pub(super) struct Lineage<'a> {
 
 impl<'a> Branches<'a> {
     /// Returns the first epoch of the branch that an epoch belongs to.
-    pub(super) fn of(self, epoch: Epoch) -> Epoch {
+    pub(crate) fn of(self, epoch: Epoch) -> Epoch {
         self.0
             .range(..=epoch)
             .next_back()
@@ -28,7 +28,7 @@ impl<'a> Branches<'a> {
     }
 
     /// `journals` are the ids and epochs of all meta datafiles of the volume.
-    pub(super) fn lineage<T>(
+    pub(crate) fn lineage<T>(
         self,
         mut branch: Epoch,
         journals: &BTreeMap<(DatafileId, Epoch), T>,
@@ -50,7 +50,7 @@ impl<'a> Branches<'a> {
 }
 
 impl Lineage<'_> {
-    pub(super) fn includes(&self, (id, epoch): (DatafileId, Epoch)) -> bool {
+    pub(crate) fn includes(&self, (id, epoch): (DatafileId, Epoch)) -> bool {
         self.limits
             .get(&self.branches.of(epoch))
             .is_some_and(|limit| id <= *limit)
@@ -59,7 +59,7 @@ impl Lineage<'_> {
 
 /// Chooses journals that are about `interval_ms` apart, and returns their indexes. Each journal is given as its epoch
 /// and its time. The last journal of every writer is chosen, because the next writer may lie about the time.
-pub(super) fn thin_out(journals: &[(Epoch, u64)], interval_ms: u64) -> Vec<usize> {
+pub(crate) fn thin_out(journals: &[(Epoch, u64)], interval_ms: u64) -> Vec<usize> {
     let mut chosen = Vec::new();
     let mut due_ms = 0;
     for (at, (epoch, time_ms)) in journals.iter().enumerate() {

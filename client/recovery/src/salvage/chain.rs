@@ -5,19 +5,19 @@ use std::collections::BTreeMap;
 
 /// The range of operations in a meta datafile, by their sequence numbers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct MetaSpan {
-    pub(super) id: DatafileId,
-    pub(super) epoch: Epoch,
+pub(crate) struct MetaSpan {
+    pub(crate) id: DatafileId,
+    pub(crate) epoch: Epoch,
     /// The sequence number of the first operation; `None` for a checkpoint.
-    pub(super) first: Option<u64>,
-    pub(super) last: u64,
+    pub(crate) first: Option<u64>,
+    pub(crate) last: u64,
 }
 
 /// Maps the index of each span that can be replayed to the index of its predecessor, if the span needs one.
-pub(super) type Links = BTreeMap<usize, Option<usize>>;
+pub(crate) type Links = BTreeMap<usize, Option<usize>>;
 
 /// Finds the predecessor of each span. The spans must be in the order of their ids.
-pub(super) fn predecessors(spans: &[MetaSpan]) -> Links {
+pub(crate) fn predecessors(spans: &[MetaSpan]) -> Links {
     let mut links = Links::new();
     let mut checkpoints = Vec::new();
     let mut journals_by_end = BTreeMap::<u64, Vec<usize>>::new();
@@ -61,7 +61,7 @@ pub(super) fn predecessors(spans: &[MetaSpan]) -> Links {
 }
 
 /// The spans to replay for this head, in order.
-pub(super) fn chain_to(head: usize, spans: &[MetaSpan], links: &Links) -> Vec<MetaSpan> {
+pub(crate) fn chain_to(head: usize, spans: &[MetaSpan], links: &Links) -> Vec<MetaSpan> {
     let mut chain: Vec<_> = std::iter::successors(Some(head), |at| links[at])
         .map(|at| spans[at])
         .collect();
@@ -69,18 +69,85 @@ pub(super) fn chain_to(head: usize, spans: &[MetaSpan], links: &Links) -> Vec<Me
     chain
 }
 
+/// Whether the spans that precede `root` can be left unread. `root` is a checkpoint or the first journal of a history,
+/// and `spans` are all spans from the newest one down to `root`, in the order of their ids.
+///
+/// Earlier spans are needed if a journal continues an operation from before the end of `root`, and has no certain
+/// predecessor yet. That is so after a rollback, where `root` belongs to the abandoned branch.
+pub(crate) fn is_settled(spans: &[MetaSpan], root: &MetaSpan) -> bool {
+    let links = predecessors(spans);
+    spans.iter().enumerate().all(|(at, span)| {
+        let Some(first @ 2..) = span.first else {
+            return true;
+        };
+        match links
+            .get(&at)
+            .copied()
+            .flatten()
+            .map(|before| spans[before])
+        {
+            Some(before) => {
+                before.first.is_some() || before.epoch == span.epoch || before.last + 1 == first
+            }
+            None => first - 1 > root.last,
+        }
+    })
+}
+
+/// Whether a meta datafile of an earlier writer has operations that the chain does not continue. `span` is `None` if
+/// the datafile was not fetched.
+pub(crate) fn is_left_behind(
+    chain: &[MetaSpan],
+    (id, epoch): (DatafileId, Epoch),
+    span: Option<&MetaSpan>,
+) -> bool {
+    let next_writer = chain.iter().find(|later| later.epoch > epoch);
+    let Some((next_writer, head)) = next_writer.zip(chain.last()) else {
+        return false;
+    };
+    let goes_further = match (span, next_writer.first) {
+        (_, Some(1)) => true,
+        (Some(span), Some(first)) => span.last >= first,
+        _ => id > head.id,
+    };
+    // After a restore of metad, a writer pushes its journals again under the same ids.
+    goes_further && chain.iter().all(|own| own.id != id)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// Returns the ids that lead to the last span. A span is its id, epoch, first operation (or 0) and last operation.
-    fn chain(spans: &[[u64; 4]]) -> Option<Vec<u64>> {
-        let span = |&[id, epoch, first, last]: &[u64; 4]| MetaSpan {
+    /// A span is its id, epoch, first operation (or 0) and last operation.
+    fn span(&[id, epoch, first, last]: &[u64; 4]) -> MetaSpan {
+        MetaSpan {
             id: DatafileId(id),
             epoch: Epoch(epoch),
             first: (first > 0).then_some(first),
             last,
+        }
+    }
+
+    #[test]
+    fn a_search_passes_the_checkpoints_of_an_abandoned_branch() {
+        let ends_at = |root: usize, spans: &[[u64; 4]]| {
+            let spans: Vec<_> = spans.iter().map(span).collect();
+            is_settled(&spans, &spans[root])
         };
+        assert!(ends_at(0, &[[3, 1, 0, 12], [4, 1, 10, 20], [6, 2, 21, 30]]));
+        // No earlier journal can close this gap.
+        assert!(ends_at(0, &[[3, 1, 0, 12], [6, 1, 21, 30]]));
+        // Epoch 2 continues operation 12, with an id above or below those of the abandoned branch.
+        assert!(!ends_at(0, &[[7, 1, 0, 30], [900, 2, 13, 20]]));
+        assert!(!ends_at(1, &[[500, 2, 13, 20], [700, 1, 0, 30]]));
+        assert!(ends_at(
+            0,
+            &[[3, 1, 0, 12], [500, 2, 13, 20], [700, 1, 0, 30]]
+        ));
+    }
+
+    /// Returns the ids that lead to the last span.
+    fn chain(spans: &[[u64; 4]]) -> Option<Vec<u64>> {
         let spans: Vec<_> = spans.iter().map(span).collect();
         let links = predecessors(&spans);
         let head = spans.len() - 1;

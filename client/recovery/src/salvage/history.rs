@@ -78,7 +78,12 @@ impl Timeline {
 impl HistorySources<'_> {
     /// Removes the stripes that the backup proves to be no part of any state.
     fn plausible<'a>(&self, found: &[&'a FoundStripe]) -> Vec<&'a FoundStripe> {
-        let Some(backup) = &self.known.backup else {
+        // A backup without file contents may follow a recovery that could not read the backends. It proves nothing.
+        let has_contents = self
+            .backed_up
+            .iter()
+            .any(|record| record.stream == Stream::Data);
+        let Some(backup) = self.known.backup.as_ref().filter(|_| has_contents) else {
             return found.to_vec();
         };
         let records: BTreeMap<_, _> = self
@@ -407,7 +412,7 @@ impl Search<'_> {
                 datafiles.insert(id);
                 continue;
             }
-            let chosen = self.salvage.choose(&self.versions(id), epoch, extent).await;
+            let chosen = self.choose(&self.versions(id), epoch, extent).await;
             incomplete += usize::from(!chosen.is_some_and(|one| one.readable));
             new.extend(chosen.and_then(|one| one.record.clone()));
         }

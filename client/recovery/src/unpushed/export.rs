@@ -4,14 +4,16 @@
 //! and is then renamed. Directories get their attributes at the end, because adding files changes their times.
 
 use super::{ChangedFile, Unpushed};
+use crate::local_file::{self, Lacking, LocalFile, is_same, xattrs_of};
 use qsfs_fs::filesystem::{FsError, Seek};
-use qsfs_fs::namespace::{Attributes, Ino, Time};
-use rustix::fs::{AtFlags, CWD, FileType, Gid, Mode, RenameFlags, Timespec, Timestamps, Uid};
+use qsfs_fs::namespace::{Attributes, Ino};
+use rustix::fs::CWD;
+use rustix::io::Errno;
 use std::collections::{HashMap, HashSet};
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, ErrorKind};
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt, symlink};
+use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt, symlink};
 use std::path::{Path, PathBuf};
 use tokio::runtime::Handle;
 
@@ -52,7 +54,7 @@ enum ExportError {
     #[error("{0}")]
     Write(#[from] io::Error),
     #[error("{0}")]
-    Attributes(#[from] rustix::io::Errno),
+    Attributes(#[from] Errno),
 }
 
 impl Unpushed {
@@ -109,14 +111,14 @@ impl Export<'_> {
         let parent = path.parent().unwrap_or(Path::new(""));
         self.directory(parent)?;
         let to = self.target.join(path);
-        match fs::symlink_metadata(&to) {
-            Ok(found) if is_same(&found, attributes) => {
+        match rustix::fs::lstat(&to) {
+            Ok(found) if is_same(&found, attributes, 0) => {
                 self.done.known += 1;
                 self.links.entry(attributes.ino).or_insert(to);
                 return Ok(());
             }
             Ok(_) => return Err(ExportError::Taken),
-            Err(error) if error.kind() == ErrorKind::NotFound => {}
+            Err(Errno::NOENT) => {}
             Err(error) => return Err(error.into()),
         }
         if let Some(first) = self.links.get(&attributes.ino) {
@@ -176,11 +178,7 @@ impl Export<'_> {
                 let target = self.from.filesystem.readlink(attributes.ino)?;
                 Ok(symlink(std::ffi::OsStr::from_bytes(&target), part)?)
             }
-            kind => {
-                let device = u64::from(attributes.rdev);
-                let kind = FileType::from_raw_mode(kind);
-                Ok(rustix::fs::mknodat(CWD, part, kind, Mode::RUSR, device)?)
-            }
+            _ => Ok(local_file::make_special(part, attributes)?),
         }
     }
 
@@ -221,42 +219,13 @@ impl Export<'_> {
         path: &Path,
         attributes: &Attributes,
     ) -> Result<(), ExportError> {
-        let mut mode = attributes.mode & 0o7777;
-        if self.is_root {
-            let uid = Uid::from_raw(attributes.uid);
-            let gid = Gid::from_raw(attributes.gid);
-            rustix::fs::chownat(CWD, to, Some(uid), Some(gid), AtFlags::SYMLINK_NOFOLLOW)?;
-        } else {
-            // Drop the setuid and setgid bits, because the file would run with the rights of the exporting user, not of
-            // its owner.
-            mode &= !(libc::S_ISUID | libc::S_ISGID);
-        }
-        let namespace = self.from.filesystem.namespace();
-        for name in namespace.xattrs(attributes.ino).map_err(FsError::from)? {
-            let value = namespace.xattr(attributes.ino, &name);
-            let value = value.map_err(FsError::from)?.unwrap_or_default();
-            let flags = rustix::fs::XattrFlags::empty();
-            if let Err(error) = rustix::fs::lsetxattr(to, name.as_slice(), &value, flags) {
-                let name = name.escape_ascii();
-                self.problem(
-                    path,
-                    format!("written, but without its attribute {name}: {error}"),
-                );
+        let xattrs = xattrs_of(&self.from.filesystem, attributes)?;
+        for (lacking, errno) in LocalFile::At(to).set_attributes(attributes, &xattrs) {
+            if self.is_root || lacking != Lacking::Owner {
+                self.problem(path, format!("written, but without {lacking}: {errno}"));
             }
         }
-        if attributes.kind() != libc::S_IFLNK {
-            rustix::fs::chmod(to, Mode::from_raw_mode(mode))?;
-        }
-        let times = Timestamps {
-            last_access: timespec(attributes.atime),
-            last_modification: timespec(attributes.mtime),
-        };
-        Ok(rustix::fs::utimensat(
-            CWD,
-            to,
-            &times,
-            AtFlags::SYMLINK_NOFOLLOW,
-        )?)
+        Ok(())
     }
 
     /// Sets the attributes of the directories, deepest first, and syncs the disk, because the originals may be removed
@@ -281,33 +250,8 @@ impl Export<'_> {
 
 /// Renames the finished file to its final name unless that exists.
 fn publish(part: &Path, to: &Path) -> Result<(), ExportError> {
-    match rustix::fs::renameat_with(CWD, part, CWD, to, RenameFlags::NOREPLACE) {
-        Ok(()) => Ok(()),
-        Err(rustix::io::Errno::EXIST) => Err(ExportError::Taken),
-        // Not every filesystem supports `NOREPLACE`. Fall back to a hard link, which never replaces a file either.
-        Err(rustix::io::Errno::INVAL | rustix::io::Errno::NOSYS) => {
-            fs::hard_link(part, to)?;
-            Ok(fs::remove_file(part)?)
-        }
-        Err(error) => Err(error.into()),
-    }
-}
-
-/// Whether an earlier export wrote this file. An export sets the times last, so a file with the right times is
-/// complete.
-fn is_same(found: &fs::Metadata, attributes: &Attributes) -> bool {
-    let time = Time {
-        seconds: found.mtime(),
-        nanos: u32::try_from(found.mtime_nsec()).unwrap_or(u32::MAX),
-    };
-    found.mode() & libc::S_IFMT == attributes.kind()
-        && (attributes.kind() != libc::S_IFREG || found.size() == attributes.size)
-        && time == attributes.mtime
-}
-
-fn timespec(time: Time) -> Timespec {
-    Timespec {
-        tv_sec: time.seconds,
-        tv_nsec: time.nanos.into(),
+    match local_file::publish(part, CWD, to.as_os_str()) {
+        Err(Errno::EXIST) => Err(ExportError::Taken),
+        published => Ok(published?),
     }
 }

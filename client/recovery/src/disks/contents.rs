@@ -1,0 +1,214 @@
+//! File contents from the disks: a read-only [`Store`] over the tail and the stripes.
+
+use super::index::PieceIndex;
+use super::pieces::record_of;
+use super::tail::TailData;
+use crate::fsck::COUNTED_ID_MAX;
+use crate::salvage::choose;
+use crate::scratch_table::ScratchError;
+use bytes::Bytes;
+use futures::future::{BoxFuture, FutureExt};
+use parking_lot::Mutex;
+use qsfs_fs::store_api::{Capacity, DataExtent, Store, StoreError};
+use qsfs_shards::ShardClients;
+use qsfs_shards::internal::ObjectReader;
+use qsfs_shards::stripes::FoundStripe;
+use qsfs_zstor::codec::Stripe;
+use qsfs_zstor::id::{DatafileId, Epoch, Stream, VolumeId};
+use qsfs_zstor::key::VolumeKey;
+use qsfs_zstor::record::EncodingRecord;
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, VecDeque};
+use std::ops::Range;
+use std::sync::Arc;
+use tokio::sync::OnceCell;
+
+/// The number of datafiles that stay open. Each keeps one row of pieces in memory.
+const OPEN_DATAFILES_MAX: usize = 16;
+
+/// Tells which version of a datafile a state means. Only releases that counted their ids can have left two.
+#[derive(Debug, Default)]
+pub(super) struct CountedUses {
+    /// The epoch of the checkpoint, which is the epoch of all datafiles that no journal names.
+    pub(super) checkpoint: Epoch,
+    /// For each datafile, the epoch of the last journal that names it, and one of its extents.
+    pub(super) named: BTreeMap<DatafileId, (Epoch, DataExtent)>,
+}
+
+/// One stripe of a datafile.
+struct OpenStripe {
+    record: EncodingRecord,
+    reader: OnceCell<Result<ObjectReader, String>>,
+}
+
+type OpenDatafile = Arc<OnceCell<Vec<OpenStripe>>>;
+
+/// Reads the datafiles of one state.
+pub(crate) struct DiskContents {
+    index: Arc<PieceIndex>,
+    clients: ShardClients,
+    volume: VolumeId,
+    key: VolumeKey,
+    tail: TailData,
+    uses: CountedUses,
+    open: Mutex<VecDeque<(DatafileId, OpenDatafile)>>,
+}
+
+impl DiskContents {
+    pub(super) fn new(
+        index: &Arc<PieceIndex>,
+        (volume, key): (VolumeId, &VolumeKey),
+        tail: TailData,
+        uses: CountedUses,
+    ) -> Self {
+        Self {
+            index: Arc::clone(index),
+            clients: index.clients(),
+            volume,
+            key: key.clone(),
+            tail,
+            uses,
+            open: Mutex::default(),
+        }
+    }
+
+    /// Reads a range of a datafile from the tail, or else from the first stripe that has all of it.
+    pub(crate) async fn read(
+        &self,
+        datafile: DatafileId,
+        range: Range<u64>,
+    ) -> Result<Bytes, StoreError> {
+        if let Some(bytes) = self.tail.read(datafile, &range) {
+            return Ok(bytes);
+        }
+        let unavailable = |reason| StoreError::Unavailable { datafile, reason };
+        let open = self.open(datafile);
+        let stripes = open.get_or_try_init(|| self.find_stripes(datafile)).await;
+        let stripes = stripes.map_err(|error| unavailable(error.to_string()))?;
+        let mut reason = "these disks have none of its pieces".to_owned();
+        for OpenStripe { record, reader } in stripes {
+            if record.plain_bytes < range.end {
+                continue;
+            }
+            let opening = || async {
+                let opened = ObjectReader::open(&self.clients, record, &self.key).await;
+                opened.map_err(|error| error.to_string())
+            };
+            match reader.get_or_init(opening).await {
+                Ok(reader) => match reader.read(&self.clients, record, range.clone()).await {
+                    Ok(bytes) => return Ok(bytes),
+                    Err(error) => reason = error.to_string(),
+                },
+                Err(error) => reason.clone_from(error),
+            }
+        }
+        Err(unavailable(reason))
+    }
+
+    fn open(&self, datafile: DatafileId) -> OpenDatafile {
+        let mut open = self.open.lock();
+        let known = open.iter().position(|(id, _)| *id == datafile);
+        let known = known.and_then(|at| open.remove(at));
+        let (_, stripes) = known.unwrap_or_default();
+        open.truncate(OPEN_DATAFILES_MAX - 1);
+        open.push_front((datafile, Arc::clone(&stripes)));
+        stripes
+    }
+
+    /// Returns the stripes with the contents that the state means, those with enough pieces first.
+    async fn find_stripes(&self, datafile: DatafileId) -> Result<Vec<OpenStripe>, ScratchError> {
+        let mut stripes = self.index.stripes_of(self.volume, datafile)?;
+        stripes.retain(|stripe| stripe.ids().stream == Stream::Data);
+        if datafile <= COUNTED_ID_MAX {
+            let epoch = self.epoch_of(datafile, &stripes).await;
+            stripes.retain(|stripe| Some(stripe.ids().epoch) == epoch);
+        }
+        if stripes.len() > 1 {
+            stripes.sort_by_cached_key(|stripe| {
+                !self.index.has_enough_of(stripe).is_ok_and(|enough| enough)
+            });
+        }
+        let open = |stripe| OpenStripe {
+            record: record_of(stripe),
+            reader: OnceCell::new(),
+        };
+        Ok(stripes.iter().map(open).collect())
+    }
+
+    /// Returns the epoch whose version of a datafile with a counted id fits the journal.
+    async fn epoch_of(&self, datafile: DatafileId, stripes: &[Stripe]) -> Option<Epoch> {
+        let found = |stripe: &Stripe| FoundStripe {
+            stripe: *stripe,
+            record: Some(record_of(stripe)),
+            readable: true,
+            complete: 0,
+            contradicting: Vec::new(),
+        };
+        let mut versions: Vec<_> = stripes.iter().map(found).collect();
+        versions.sort_by_key(|version| Reverse(version.stripe.ids().epoch));
+        let used = match self.uses.named.get(&datafile) {
+            Some((epoch, extent)) => (*epoch, Some(*extent)),
+            None => (self.uses.checkpoint, None),
+        };
+        let versions: Vec<_> = versions.iter().collect();
+        let chosen = choose(&self.clients, &self.key, &versions, used).await?;
+        Some(chosen.stripe.ids().epoch)
+    }
+
+    /// Returns how many bytes of a datafile, from its beginning, have enough pieces on the disks. Reads no piece.
+    pub(super) fn stored_bytes(&self, datafile: DatafileId) -> Result<u64, ScratchError> {
+        let mut bytes = 0;
+        for stripe in self.index.stripes_of(self.volume, datafile)? {
+            if self.index.has_enough_of(&stripe)? {
+                bytes = bytes.max(stripe.plain_bytes());
+            }
+        }
+        Ok(bytes)
+    }
+
+    pub(super) fn is_in_tail(&self, datafile: DatafileId, range: &Range<u64>) -> bool {
+        self.tail.has(datafile, range)
+    }
+}
+
+/// The contents as the store of a filesystem.
+pub(super) struct DiskStore {
+    pub(super) contents: Arc<DiskContents>,
+    pub(super) used_bytes: u64,
+}
+
+impl Store for DiskStore {
+    fn append_data(&self, _: &[u8]) -> Result<Vec<DataExtent>, StoreError> {
+        Err(StoreError::ReadOnly)
+    }
+
+    fn append_journal(&self, _: &[u8]) -> Result<(), StoreError> {
+        Err(StoreError::ReadOnly)
+    }
+
+    fn sync(&self) -> Result<(), StoreError> {
+        Ok(())
+    }
+
+    fn read_local(&self, _: DatafileId, _: u64, _: &mut [u8]) -> Result<bool, StoreError> {
+        Ok(false)
+    }
+
+    fn fetch(
+        &self,
+        datafile: DatafileId,
+        offset: u64,
+        bytes: u32,
+    ) -> BoxFuture<'static, Result<Bytes, StoreError>> {
+        let contents = Arc::clone(&self.contents);
+        let range = offset..offset + u64::from(bytes);
+        async move { contents.read(datafile, range).await }.boxed()
+    }
+
+    fn capacity(&self) -> Capacity {
+        Capacity {
+            total_bytes: self.used_bytes,
+            free_bytes: 0,
+        }
+    }
+}

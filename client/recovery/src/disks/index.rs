@@ -1,0 +1,457 @@
+//! The index of the pieces in the directories of backends. It is a temporary table with these rows:
+//!
+//! ```text
+//! p | disk | stripe | 0-db datafile  ->  the entries of that stripe in that datafile
+//! s | stripe                         ->  the header of one of its pieces
+//! m | stripe                         ->  the same, for journals and checkpoints only
+//! ```
+//!
+//! A stripe is its volume, datafile and salt. The entries come from the snapshots of the 0-db, so building the index
+//! reads no payload, and only one header of each stripe.
+
+use super::{BackendFiles, DiskError};
+use crate::scratch_table::{ScratchError, ScratchTable};
+use parking_lot::Mutex;
+use qsfs_disk::datafile::DatafileError;
+use qsfs_tail::internal::StoredTailFile;
+use qsfs_zdb::internal::ReadOnlyNamespace;
+use qsfs_zstor::codec::Stripe;
+use qsfs_zstor::id::{DatafileId, Salt, Stream, VolumeId};
+use qsfs_zstor::piece::{PIECE_HEADER_BYTES, PieceHeader, PieceKey};
+use serde::{Deserialize, Serialize};
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::fs::{self, File};
+use std::io::ErrorKind;
+use std::ops::Bound;
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::SystemTime;
+
+const ENTRIES: u8 = b'p';
+const STRIPE: u8 = b's';
+const META_STRIPE: u8 = b'm';
+/// The number of stripes whose places stay in memory.
+const CACHED_STRIPES: usize = 16;
+/// An agent appends only to its newest datafiles, so an update looks for growth in only so many.
+const GROWING_DATAFILES: usize = 4;
+
+/// Identifies a stripe. Its bytes sort by volume and datafile.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct StripeKey {
+    volume: VolumeId,
+    datafile: DatafileId,
+    salt: Salt,
+}
+
+impl StripeKey {
+    pub(super) const fn of(key: PieceKey) -> Self {
+        Self {
+            volume: key.volume,
+            datafile: key.datafile,
+            salt: key.salt,
+        }
+    }
+
+    pub(super) const fn piece(self, (shard, piece): (u32, u32)) -> PieceKey {
+        PieceKey {
+            volume: self.volume,
+            datafile: self.datafile,
+            salt: self.salt,
+            shard,
+            piece,
+        }
+    }
+
+    fn after(self, prefix: &[u8]) -> Vec<u8> {
+        let id = self.datafile.0.to_be_bytes();
+        [prefix, self.volume.as_bytes(), &id, self.salt.as_bytes()].concat()
+    }
+
+    fn decode(bytes: &[u8]) -> Option<Self> {
+        let (volume, rest) = bytes.split_first_chunk()?;
+        let (datafile, rest) = rest.split_first_chunk()?;
+        Some(Self {
+            volume: VolumeId::from_bytes(*volume),
+            datafile: DatafileId(u64::from_be_bytes(*datafile)),
+            salt: Salt::from_bytes(*rest.first_chunk()?),
+        })
+    }
+}
+
+/// An entry of a 0-db datafile.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+struct IndexedEntry {
+    shard: u32,
+    piece: u32,
+    version: u64,
+    is_deleted: bool,
+    offset: u64,
+    bytes: u32,
+}
+
+/// Where one copy of a piece is.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub(super) struct PiecePlace {
+    pub(super) disk: usize,
+    pub(super) file: u32,
+    pub(super) offset: u64,
+    pub(super) bytes: u32,
+}
+
+/// The copies of the pieces of a stripe, by shard and piece.
+pub(super) type StripePlaces = BTreeMap<(u32, u32), Vec<PiecePlace>>;
+
+/// The length of a datafile and the time of its last change. An agent also appends within the length.
+type FileStamp = (u64, SystemTime);
+
+/// One backend of the index.
+pub(super) struct IndexedDisk {
+    files: BackendFiles,
+    pub(super) namespace: ReadOnlyNamespace,
+    /// The datafiles as they were when they were indexed. An update holds the lock.
+    indexed: Mutex<BTreeMap<u32, Option<FileStamp>>>,
+    pub(super) entries: AtomicU64,
+    /// The sum of the versions of all entries.
+    pub(super) fingerprint: AtomicU64,
+    unreadable_files: Mutex<BTreeSet<u32>>,
+    pub(super) damaged_pieces: AtomicU64,
+    /// Whether a read has hung. Nothing more is read from the disk then.
+    pub(super) is_silent: AtomicBool,
+    /// Reads wait for this lock in their order, which keeps them in sequence. It guards the datafile read last.
+    pub(super) turn: tokio::sync::Mutex<Option<(u32, Arc<File>)>>,
+}
+
+/// What could not be read of one backend.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct DiskDamage {
+    /// The directory of its pieces.
+    pub dir: PathBuf,
+    /// The number of its files whose entries could not be listed.
+    pub unreadable_files: usize,
+    /// The number of pieces that were needed and are damaged.
+    pub damaged_pieces: u64,
+    /// Whether the disk has stopped answering.
+    pub is_silent: bool,
+}
+
+/// Knows where the pieces of some backends are.
+pub struct PieceIndex {
+    table: ScratchTable,
+    pub(super) disks: Vec<IndexedDisk>,
+    /// The volumes that are indexed, with a header of each stripe. `None` stands for all volumes, without headers.
+    volumes: Option<Vec<VolumeId>>,
+    cached: Mutex<VecDeque<(StripeKey, Arc<StripePlaces>)>>,
+    pub(super) damaged: Mutex<std::collections::HashSet<PiecePlace>>,
+}
+
+impl std::fmt::Debug for PieceIndex {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("PieceIndex").finish_non_exhaustive()
+    }
+}
+
+fn entries_prefix(disk: usize) -> Vec<u8> {
+    [&[ENTRIES][..], &(disk as u64).to_be_bytes()[6..]].concat()
+}
+
+impl PieceIndex {
+    /// Creates an empty index in the directory `scratch`, which must not exist. [`Self::update`] fills it. With
+    /// `volumes`, only their pieces are indexed.
+    pub fn new(
+        backends: &[BackendFiles],
+        volumes: Option<Vec<VolumeId>>,
+        scratch: &Path,
+    ) -> Result<Self, DiskError> {
+        let disk = |files: &BackendFiles| IndexedDisk {
+            files: files.clone(),
+            namespace: ReadOnlyNamespace::new(&files.pieces),
+            indexed: Mutex::default(),
+            entries: AtomicU64::default(),
+            fingerprint: AtomicU64::default(),
+            unreadable_files: Mutex::default(),
+            damaged_pieces: AtomicU64::default(),
+            is_silent: AtomicBool::default(),
+            turn: tokio::sync::Mutex::default(),
+        };
+        Ok(Self {
+            table: ScratchTable::create(scratch)?,
+            disks: backends.iter().map(disk).collect(),
+            volumes,
+            cached: Mutex::default(),
+            damaged: Mutex::default(),
+        })
+    }
+
+    /// Indexes what is new on all disks, with a thread for each. `expect` gets numbers of files that are still to be
+    /// read, and `progress` is called after each. Blocks.
+    pub fn update(
+        &self,
+        expect: &(dyn Fn(u64) + Sync),
+        progress: &(dyn Fn() + Sync),
+    ) -> Result<(), DiskError> {
+        std::thread::scope(|scope| {
+            let spawn = |disk| scope.spawn(move || self.update_disk(disk, expect, progress));
+            let threads: Vec<_> = (0..self.disks.len()).map(spawn).collect();
+            threads.into_iter().try_for_each(|thread| {
+                let joined = thread.join();
+                joined.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+            })
+        })
+    }
+
+    /// Looks for the pieces of a datafile that an agent has compacted. Returns whether the index has changed. Blocks.
+    pub(super) fn note_removed(&self, place: PiecePlace) -> bool {
+        let indexed = self.disks[place.disk].indexed.lock();
+        let is_news = indexed.contains_key(&place.file);
+        drop(indexed);
+        if is_news && let Err(error) = self.update_disk(place.disk, &|_| {}, &|| {}) {
+            tracing::warn!(%error, "cannot find the pieces that an agent has moved");
+        }
+        is_news
+    }
+
+    fn update_disk(
+        &self,
+        at: usize,
+        expect: &(dyn Fn(u64) + Sync),
+        progress: &(dyn Fn() + Sync),
+    ) -> Result<(), DiskError> {
+        let disk = &self.disks[at];
+        let dir = &disk.files.pieces;
+        let mut indexed = disk.indexed.lock();
+        let present = match disk.namespace.datafiles() {
+            Ok(present) => present,
+            Err(error) if error.kind() == ErrorKind::PermissionDenied => {
+                return Err(DiskError::NoAccess(dir.clone()));
+            }
+            Err(error) => return Err(DiskError::io("list", dir)(error)),
+        };
+        let stamp_of = |file| {
+            let found = fs::metadata(disk.namespace.path_of(file)).ok()?;
+            Some((found.len(), found.modified().ok()?))
+        };
+        let growing = indexed.keys().rev().take(GROWING_DATAFILES).next_back();
+        let growing = growing.copied().unwrap_or(0);
+        indexed.retain(|file, stamp| {
+            present.binary_search(file).is_ok() && (*file < growing || *stamp == stamp_of(*file))
+        });
+        let mut due = present;
+        due.retain(|file| !indexed.contains_key(file));
+        expect(due.len() as u64);
+        for file in due {
+            indexed.insert(file, stamp_of(file));
+            self.add_datafile(at, file)?;
+            progress();
+        }
+        self.cached.lock().clear();
+        Ok(())
+    }
+
+    fn add_datafile(&self, at: usize, file: u32) -> Result<(), DiskError> {
+        let disk = &self.disks[at];
+        let path = disk.namespace.path_of(file);
+        let mut stripes = BTreeMap::<StripeKey, Vec<IndexedEntry>>::new();
+        let listed = disk.namespace.list(file, &mut |entry| {
+            let is_wanted = |key: &PieceKey| {
+                let volumes = self.volumes.as_ref();
+                volumes.is_none_or(|volumes| volumes.contains(&key.volume))
+            };
+            let Some(key) = PieceKey::from_bytes(entry.key).filter(is_wanted) else {
+                return;
+            };
+            disk.entries.fetch_add(1, Ordering::Relaxed);
+            disk.fingerprint.fetch_add(entry.version, Ordering::Relaxed);
+            let entries = stripes.entry(StripeKey::of(key)).or_default();
+            entries.push(IndexedEntry {
+                shard: key.shard,
+                piece: key.piece,
+                version: entry.version,
+                is_deleted: entry.is_deleted,
+                offset: entry.value_offset,
+                bytes: entry.value_bytes,
+            });
+        });
+        match listed {
+            Ok(()) => {}
+            // An agent has compacted the file. The next update finds its pieces.
+            Err(DatafileError::Io { source, .. }) if source.kind() == ErrorKind::NotFound => {}
+            Err(DatafileError::Io { source, .. })
+                if source.kind() == ErrorKind::PermissionDenied =>
+            {
+                return Err(DiskError::NoAccess(path));
+            }
+            Err(error) => {
+                tracing::warn!(%error, "a file of a backend cannot be read");
+                disk.unreadable_files.lock().insert(file);
+            }
+        }
+        let prefix = entries_prefix(at);
+        let opened = self.volumes.as_ref().and_then(|_| File::open(&path).ok());
+        for (stripe, entries) in stripes {
+            let key = [stripe.after(&prefix), file.to_be_bytes().to_vec()].concat();
+            self.table.insert(&key, &entries)?;
+            if let Some(opened) = &opened {
+                self.add_header(opened, stripe, &entries)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Stores the header of one piece of a stripe, unless the index has one.
+    fn add_header(
+        &self,
+        file: &File,
+        stripe: StripeKey,
+        entries: &[IndexedEntry],
+    ) -> Result<(), ScratchError> {
+        let key = stripe.after(&[STRIPE]);
+        if self.table.get::<Vec<u8>>(&key)?.is_some() {
+            return Ok(());
+        }
+        let mut raw = vec![0; PIECE_HEADER_BYTES];
+        for entry in entries.iter().filter(|entry| !entry.is_deleted) {
+            if file.read_exact_at(&mut raw, entry.offset).is_ok()
+                && let Ok(header) = PieceHeader::decode(&raw)
+                && StripeKey::of(header.key()) == stripe
+            {
+                if header.stripe().ids().stream == Stream::Meta {
+                    self.table.insert(&stripe.after(&[META_STRIPE]), &raw)?;
+                }
+                return self.table.insert(&key, &raw);
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the copies of all pieces of a stripe that are not deleted.
+    pub(super) fn places(&self, stripe: StripeKey) -> Result<Arc<StripePlaces>, ScratchError> {
+        let mut cached = self.cached.lock();
+        if let Some((_, places)) = cached.iter().find(|(key, _)| *key == stripe) {
+            return Ok(Arc::clone(places));
+        }
+        let mut places = StripePlaces::new();
+        for disk in 0..self.disks.len() {
+            let mut entries = Vec::new();
+            let prefix = stripe.after(&entries_prefix(disk));
+            for row in self.table.with_prefix::<Vec<IndexedEntry>>(&prefix) {
+                let (key, found) = row?;
+                let file = key.last_chunk().copied().map_or(0, u32::from_be_bytes);
+                entries.extend(found.into_iter().map(|entry| (file, entry)));
+            }
+            add_current(disk, entries, &mut places);
+        }
+        let places = Arc::new(places);
+        cached.truncate(CACHED_STRIPES - 1);
+        cached.push_front((stripe, Arc::clone(&places)));
+        Ok(places)
+    }
+
+    /// Returns the first stripe after `after` of which a disk has an entry.
+    pub(super) fn next_stripe(
+        &self,
+        disk: usize,
+        after: Option<StripeKey>,
+    ) -> Result<Option<StripeKey>, ScratchError> {
+        let prefix = entries_prefix(disk);
+        let from = after.map_or_else(
+            || prefix.clone(),
+            |stripe| [stripe.after(&prefix), u32::MAX.to_be_bytes().to_vec()].concat(),
+        );
+        let until = entries_prefix(disk + 1);
+        let range = (Bound::Excluded(from), Bound::Excluded(until));
+        let key = self.table.first_key(range)?;
+        Ok(key.and_then(|key| StripeKey::decode(&key[prefix.len()..])))
+    }
+
+    /// Returns the stripes of all journals and checkpoints of a volume.
+    pub(super) fn meta_stripes(&self, volume: VolumeId) -> Result<Vec<Stripe>, ScratchError> {
+        self.stripes_at(&[&[META_STRIPE], &volume.as_bytes()[..]].concat())
+    }
+
+    /// Returns the stripes of a datafile. There are several if it was pushed or encoded more than once.
+    pub(super) fn stripes_of(
+        &self,
+        volume: VolumeId,
+        datafile: DatafileId,
+    ) -> Result<Vec<Stripe>, ScratchError> {
+        let id = datafile.0.to_be_bytes();
+        self.stripes_at(&[&[STRIPE], &volume.as_bytes()[..], &id].concat())
+    }
+
+    fn stripes_at(&self, prefix: &[u8]) -> Result<Vec<Stripe>, ScratchError> {
+        let mut stripes = Vec::new();
+        for row in self.table.with_prefix::<Vec<u8>>(prefix) {
+            if let Ok(header) = PieceHeader::decode(&row?.1)
+                && !self.places(StripeKey::of(header.key()))?.is_empty()
+            {
+                stripes.push(*header.stripe());
+            }
+        }
+        Ok(stripes)
+    }
+
+    /// Whether the disks have or had a piece of this volume.
+    pub(super) fn knows(&self, volume: VolumeId) -> bool {
+        let prefix = [&[STRIPE], &volume.as_bytes()[..]].concat();
+        self.table.with_prefix::<Vec<u8>>(&prefix).next().is_some()
+    }
+
+    /// Whether the disks have enough pieces to read all of a stripe, if none of them is damaged.
+    pub(super) fn has_enough_of(&self, stripe: &Stripe) -> Result<bool, ScratchError> {
+        let layout = stripe.layout();
+        let mut rows = vec![0; layout.pieces_per_shard() as usize];
+        let places = self.places(StripeKey::of(stripe.piece_key(0, 0)))?;
+        for (_, row) in places.keys() {
+            if let Some(pieces) = rows.get_mut(*row as usize) {
+                *pieces += 1;
+            }
+        }
+        let needed = layout.geometry().data();
+        Ok(rows.into_iter().all(|pieces: usize| pieces >= needed))
+    }
+
+    /// Opens the files of a volume's tail on all disks.
+    pub(super) fn tail_files(&self, volume: VolumeId) -> Vec<StoredTailFile> {
+        let of_disk = |disk: &IndexedDisk| StoredTailFile::open_all(&disk.files.tails, volume);
+        self.disks.iter().flat_map(of_disk).collect()
+    }
+
+    /// Returns the disks of which something could not be read so far.
+    pub fn damage(&self) -> Vec<DiskDamage> {
+        let of_disk = |disk: &IndexedDisk| DiskDamage {
+            dir: disk.files.pieces.clone(),
+            unreadable_files: disk.unreadable_files.lock().len(),
+            damaged_pieces: disk.damaged_pieces.load(Ordering::Relaxed),
+            is_silent: disk.is_silent.load(Ordering::Relaxed),
+        };
+        let mut all: Vec<_> = self.disks.iter().map(of_disk).collect();
+        all.retain(|disk| disk.unreadable_files > 0 || disk.damaged_pieces > 0 || disk.is_silent);
+        all
+    }
+}
+
+/// Adds the entries of one disk that have the highest version of their piece. Each entry comes with its datafile.
+/// Compaction keeps versions, so a piece may be in two datafiles. The newer datafile is tried first.
+fn add_current(disk: usize, mut entries: Vec<(u32, IndexedEntry)>, places: &mut StripePlaces) {
+    entries.sort_unstable_by_key(|(file, entry)| {
+        (entry.shard, entry.piece, Reverse((entry.version, *file)))
+    });
+    let of_one_piece = entries
+        .chunk_by(|(_, one), (_, other)| (one.shard, one.piece) == (other.shard, other.piece));
+    for versions in of_one_piece {
+        let newest = versions[0].1.version;
+        let current = versions.iter().filter(|(_, entry)| entry.version == newest);
+        for (file, entry) in current.filter(|(_, entry)| !entry.is_deleted) {
+            let copies = places.entry((entry.shard, entry.piece)).or_default();
+            copies.push(PiecePlace {
+                disk,
+                file: *file,
+                offset: entry.offset,
+                bytes: entry.bytes,
+            });
+        }
+    }
+}

@@ -1,0 +1,91 @@
+//! What a user must know about the state that was found on the disks.
+
+use crate::salvage::meta_file::UnusableMeta;
+use qsfs_proto::clock::format_utc;
+use qsfs_zstor::id::DatafileId;
+use std::fmt;
+
+/// A loss or a choice that concerns the whole state.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum StateRemark {
+    /// The disks have pieces of journals that are newer than the state.
+    NewerJournals {
+        /// The number of these journals.
+        count: usize,
+        /// Why the oldest of them is of no use.
+        reason: UnusableMeta,
+    },
+    /// The label or the tail proves that there were newer changes, but the disks have no piece of their journals.
+    NewerChangesElsewhere,
+    /// An operation of a journal cannot be carried out, so the state ends before it.
+    ReplayFailed(String),
+    /// The tail cannot be read to its end.
+    TailDamaged,
+    /// The disks also hold a history that the state does not continue.
+    OtherHistory {
+        /// The newest journal of that history.
+        journal: DatafileId,
+        /// The time of its last operation, in ms since the Unix epoch, or 0 if it is unknown.
+        time_ms: u64,
+    },
+    /// The newest history is empty, and an older one is shown instead.
+    EmptyHistorySkipped,
+    /// The volume was returning to a snapshot.
+    RestoreUnfinished,
+}
+
+impl StateRemark {
+    /// Whether changes are missing, or may be.
+    pub const fn is_loss(&self) -> bool {
+        match self {
+            Self::NewerJournals { .. }
+            | Self::NewerChangesElsewhere
+            | Self::ReplayFailed(_)
+            | Self::TailDamaged => true,
+            Self::OtherHistory { .. } | Self::EmptyHistorySkipped | Self::RestoreUnfinished => {
+                false
+            }
+        }
+    }
+}
+
+impl fmt::Display for StateRemark {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::NewerJournals { count, reason } => {
+                write!(f, "later changes are missing: the next journal cannot be read, because {reason}")?;
+                if *count > 1 {
+                    write!(f, "; {} more journals follow it", count - 1)?;
+                }
+                if *reason == UnusableMeta::Incomplete {
+                    f.write_str(". Disks are missing or damaged, or the last push was interrupted")?;
+                }
+                Ok(())
+            }
+            Self::NewerChangesElsewhere => {
+                f.write_str("later changes are missing: their journals are on other disks")
+            }
+            Self::ReplayFailed(reason) => write!(f, "later changes are missing: {reason}"),
+            Self::TailDamaged => f.write_str(
+                "the last changes may be missing: the tail is damaged, or has a key that the kit lacks",
+            ),
+            Self::OtherHistory { journal, time_ms } => {
+                f.write_str("the disks also hold changes that this state does not continue")?;
+                if *time_ms > 0 {
+                    write!(f, ", up to {}", format_utc(*time_ms))?;
+                }
+                write!(
+                    f,
+                    ". A rollback, a recovery or a takeover has left them behind. They are the state journal-{journal}"
+                )
+            }
+            Self::EmptyHistorySkipped => f.write_str(
+                "the volume began anew without files after this state, probably by `qsfs recover --accept-loss`",
+            ),
+            Self::RestoreUnfinished => f.write_str(
+                "the volume was in the middle of `qsfs snapshot restore`, so some files are already those of the \
+                 snapshot",
+            ),
+        }
+    }
+}

@@ -1,0 +1,266 @@
+//! Chooses the journals of a state. They are fetched from the newest to the oldest, and only as far as needed.
+//!
+//! Unlike `qsfs recover`, this takes the newest journal even if some of its data is missing, because the other files
+//! in it can still be had.
+
+use super::DiskError;
+use super::index::PieceIndex;
+use super::pieces::record_of;
+use super::remark::StateRemark;
+use crate::salvage::branches::Branches;
+use crate::salvage::chain::{MetaSpan, chain_to, is_left_behind, is_settled, predecessors};
+use crate::salvage::meta_file::{self, FetchedMeta, UnusableMeta};
+use qsfs_disk::media::{DiskMedia, Media};
+use qsfs_fs::namespace::Namespace;
+use qsfs_shards::ShardClients;
+use qsfs_volume::recover::replay::{MetaDatafile, visit};
+use qsfs_volume::store::append::KIND_RECORD;
+use qsfs_zstor::codec::Stripe;
+use qsfs_zstor::id::{DatafileId, Epoch, VolumeId};
+use qsfs_zstor::key::VolumeKey;
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::Arc;
+
+/// Which state of a volume is read.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum WantedState {
+    /// The newest state, with the changes in the tail.
+    Newest,
+    /// The state at the end of this journal, which a writer of at most this epoch has pushed.
+    Journal(DatafileId, Epoch),
+    /// The newest journal that ends by this time, in ms since the Unix epoch and by the clock of its writer. The whole
+    /// second counts.
+    Time(u64),
+}
+
+/// What the label of the cluster says about a volume. The default stands for no label.
+#[derive(Debug, Clone, Default)]
+pub struct LabelFacts {
+    /// The epoch that each rollback began, with the journal to which it went back.
+    pub rollbacks: BTreeMap<Epoch, DatafileId>,
+    /// The head of the volume, and the epoch of its writer.
+    pub head: Option<(DatafileId, Epoch)>,
+}
+
+/// Identifies a journal or a checkpoint. All stripes with one name have the same contents.
+type MetaName = (DatafileId, Epoch);
+
+/// Returns the key by which meta datafiles sort from the oldest to the newest.
+const fn age((id, epoch): MetaName) -> (Epoch, DatafileId) {
+    (epoch, id)
+}
+
+const fn name_of(span: &MetaSpan) -> MetaName {
+    (span.id, span.epoch)
+}
+
+/// The journals of a state.
+pub(super) struct ChosenChain {
+    /// The checkpoint or first journal, and the journals after it.
+    pub(super) spans: Vec<MetaSpan>,
+    /// Set if newer journals are left out.
+    pub(super) newer: Option<StateRemark>,
+}
+
+/// The meta datafiles of one volume, and what was fetched of them.
+pub(super) struct JournalSearch<'a> {
+    clients: &'a ShardClients,
+    key: &'a VolumeKey,
+    scratch: &'a Path,
+    stripes: BTreeMap<MetaName, Vec<Stripe>>,
+    fetched: BTreeMap<MetaName, Result<FetchedMeta, UnusableMeta>>,
+}
+
+impl<'a> JournalSearch<'a> {
+    pub(super) fn new(
+        index: &PieceIndex,
+        volume: VolumeId,
+        clients: &'a ShardClients,
+        key: &'a VolumeKey,
+        scratch: &'a Path,
+    ) -> Result<Self, DiskError> {
+        let mut stripes = BTreeMap::<_, Vec<_>>::new();
+        for stripe in index.meta_stripes(volume)? {
+            let name = (stripe.ids().datafile, stripe.ids().epoch);
+            stripes.entry(name).or_default().push(stripe);
+        }
+        Ok(Self {
+            clients,
+            key,
+            scratch,
+            stripes,
+            fetched: BTreeMap::new(),
+        })
+    }
+
+    /// Whether the disks have a meta datafile of an earlier epoch.
+    pub(super) fn has_before(&self, epoch: Epoch) -> bool {
+        self.stripes.keys().any(|(_, other)| *other < epoch)
+    }
+
+    /// Leaves out the meta datafiles from this epoch on.
+    pub(super) fn forget_from(&mut self, epoch: Epoch) {
+        self.stripes.retain(|(_, other), _| *other < epoch);
+    }
+
+    pub(super) fn file(&self, (id, epoch): MetaName) -> MetaDatafile {
+        MetaDatafile {
+            id,
+            path: self.scratch.join(format!("journal-{id}-{epoch}")),
+        }
+    }
+
+    async fn fetch(
+        &mut self,
+        name: MetaName,
+    ) -> Result<Result<FetchedMeta, UnusableMeta>, DiskError> {
+        if let Some(known) = self.fetched.get(&name) {
+            return Ok(known.clone());
+        }
+        let mut outcome = Err(UnusableMeta::Incomplete);
+        for stripe in &self.stripes[&name] {
+            let record = record_of(stripe);
+            match meta_file::fetch(self.clients, self.key, &record, &self.file(name)).await? {
+                Err(UnusableMeta::Incomplete) => {}
+                other => outcome = other,
+            }
+            if outcome.is_ok() {
+                break;
+            }
+        }
+        self.fetched.insert(name, outcome.clone());
+        Ok(outcome)
+    }
+
+    fn newest_first(&self) -> Vec<MetaName> {
+        let mut names: Vec<_> = self.stripes.keys().copied().collect();
+        names.sort_unstable_by_key(|name| std::cmp::Reverse(age(*name)));
+        names
+    }
+
+    /// Returns the meta datafiles that may lead to the wanted state, the newest first.
+    async fn candidates(
+        &mut self,
+        wanted: WantedState,
+        label: &LabelFacts,
+    ) -> Result<Vec<MetaName>, DiskError> {
+        let mut names = self.newest_first();
+        let mut newest = None;
+        for (at, &name) in names.iter().enumerate() {
+            let is_wanted = match wanted {
+                WantedState::Newest => true,
+                WantedState::Journal(id, epoch) => name.0 == id && name.1 <= epoch,
+                WantedState::Time(limit_ms) => {
+                    self.fetch(name).await?.is_ok_and(|(span, time_ms)| {
+                        span.first.is_some() && time_ms / 1_000 <= limit_ms / 1_000
+                    })
+                }
+            };
+            if is_wanted {
+                newest = Some(at);
+                break;
+            }
+        }
+        let Some(newest) = newest else {
+            return match wanted {
+                WantedState::Newest => Ok(Vec::new()),
+                _ => Err(DiskError::NoSuchState),
+            };
+        };
+        let mut epoch = names[newest].1;
+        if wanted == WantedState::Newest {
+            // A rollback counts even if nothing was written after it.
+            epoch = epoch.max(label.rollbacks.keys().last().copied().unwrap_or_default());
+        }
+        let branches = Branches(&label.rollbacks);
+        let lineage = branches.lineage(branches.of(epoch), &self.stripes);
+        names.drain(..newest);
+        names.retain(|name| lineage.includes(*name));
+        Ok(names)
+    }
+
+    /// Returns the newest chain that leads to the wanted state, or comes closest to it. It is empty if there is none.
+    pub(super) async fn choose(
+        &mut self,
+        wanted: WantedState,
+        label: &LabelFacts,
+    ) -> Result<ChosenChain, DiskError> {
+        let names = self.candidates(wanted, label).await?;
+        let mut spans = Vec::new();
+        for &name in &names {
+            let Ok((span, _)) = self.fetch(name).await? else {
+                continue;
+            };
+            spans.push(span);
+            if span.first.is_none_or(|first| first == 1) {
+                spans.sort_unstable_by_key(name_of);
+                if is_settled(&spans, &span) {
+                    break;
+                }
+            }
+        }
+        spans.sort_unstable_by_key(name_of);
+        let links = predecessors(&spans);
+        let head = links.keys().max_by_key(|at| age(name_of(&spans[**at])));
+        let spans = head.map_or_else(Vec::new, |head| chain_to(*head, &spans, &links));
+        let reached = spans.last().map(|head| age(name_of(head)));
+        let newer = &names[..names.partition_point(|name| Some(age(*name)) > reached)];
+        let newer = newer.last().map(|next| StateRemark::NewerJournals {
+            count: newer.len(),
+            // A journal that can be read is left out only because its predecessor is on none of the disks.
+            reason: self.fetched[next]
+                .clone()
+                .err()
+                .unwrap_or(UnusableMeta::Incomplete),
+        });
+        Ok(ChosenChain { spans, newer })
+    }
+
+    /// Returns the record of an operation, unless a checkpoint has replaced its journal.
+    pub(super) fn record_at(&self, chain: &[MetaSpan], sequence: u64) -> Option<Vec<u8>> {
+        let has_it = |span: &&MetaSpan| {
+            let operations = span.first.map(|first| first..=span.last);
+            operations.is_some_and(|operations| operations.contains(&sequence))
+        };
+        let file = self.file(name_of(chain.iter().find(has_it)?));
+        let media: Arc<dyn Media> = Arc::new(DiskMedia);
+        let mut found = None;
+        let visited = visit(&media, &file, |frame| {
+            if frame.kind == KIND_RECORD && Namespace::record_sequence(frame.payload)? == sequence {
+                found = Some(frame.payload.to_vec());
+            }
+            Ok(())
+        });
+        visited.ok().and(found)
+    }
+
+    /// Looks for the newest journal of an earlier writer that has operations which the chain lacks.
+    pub(super) async fn other_history(
+        &mut self,
+        chain: &[MetaSpan],
+        label: &LabelFacts,
+    ) -> Result<Option<StateRemark>, DiskError> {
+        let branches = Branches(&label.rollbacks);
+        let branch = chain.last().map(|head| branches.of(head.epoch));
+        let is_other = |name: &MetaName| {
+            let fetched = self.fetched.get(name).and_then(|known| known.as_ref().ok());
+            // The user knows of a rollback that the label lists.
+            Some(branches.of(name.1)) == branch
+                && is_left_behind(chain, *name, fetched.map(|(span, _)| span))
+        };
+        let Some(name) = self.newest_first().into_iter().find(is_other) else {
+            return Ok(None);
+        };
+        let Ok((span, time_ms)) = self.fetch(name).await? else {
+            return Ok(None);
+        };
+        // After a takeover, the next writer pushes the operations of the tail again.
+        let last = self.record_at(&[span], span.last);
+        let is_repeated = last.is_some() && last == self.record_at(chain, span.last);
+        Ok((!is_repeated).then_some(StateRemark::OtherHistory {
+            journal: name.0,
+            time_ms,
+        }))
+    }
+}

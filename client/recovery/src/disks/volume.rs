@@ -1,0 +1,334 @@
+//! Opens one state of a volume on its disks as a read-only filesystem.
+
+use super::contents::{CountedUses, DiskContents, DiskStore};
+use super::index::PieceIndex;
+use super::remark::StateRemark;
+use super::state::{ChosenChain, JournalSearch, LabelFacts, WantedState};
+use super::tail::{TailData, TailOutcome, TailReplay, newest_time};
+use super::{BackendFiles, DiskError};
+use crate::fsck::COUNTED_ID_MAX;
+use crate::salvage::chain::MetaSpan;
+use crate::salvage::is_blank;
+use crate::salvage::meta_file::{UnusableMeta, time_ms};
+use qsfs_disk::media::{DiskMedia, Media};
+use qsfs_fs::filesystem::{Caller, FileSystem, FileSystemOptions};
+use qsfs_fs::namespace::{Namespace, NamespaceError, Owner};
+use qsfs_tail::internal::StoredTailFile;
+use qsfs_volume::error::MountError;
+use qsfs_volume::kit::RecoveryKit;
+use qsfs_volume::recover::replay::{load_checkpoint, visit};
+use qsfs_volume::store::append::KIND_RECORD;
+use qsfs_zstor::id::{DatafileId, Epoch, VolumeId};
+use qsfs_zstor::key::VolumeKey;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::ControlFlow;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+/// The number of files that [`DiskVolume::endangered_files`] names.
+const NAMED_FILES_MAX: usize = 10_000;
+
+/// The disks of a volume, with the index of its pieces.
+pub struct VolumeDisks {
+    /// The index of the volume's pieces, and of those of the cluster's stored backups.
+    pub index: Arc<PieceIndex>,
+    volume: VolumeId,
+    key: VolumeKey,
+    tail: Vec<StoredTailFile>,
+    scratch: PathBuf,
+}
+
+/// One state of a volume, read from its disks.
+pub struct DiskVolume {
+    /// The files and snapshots of the state.
+    pub filesystem: Arc<FileSystem>,
+    /// The newest journal of the state, and the epoch of its writer.
+    pub head: (DatafileId, Epoch),
+    /// The time of the last operation, in ms since the Unix epoch.
+    pub changed_ms: u64,
+    /// The number of operations that came from the tail.
+    pub tail_operations: u64,
+    /// What is missing of the state as a whole, and how it was chosen.
+    pub remarks: Vec<StateRemark>,
+    pub(crate) contents: Arc<DiskContents>,
+}
+
+impl std::fmt::Debug for DiskVolume {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_tuple("DiskVolume").field(&self.head).finish()
+    }
+}
+
+/// The files that use datafiles of which the disks have too few pieces.
+#[derive(Debug, Default)]
+pub struct EndangeredFiles {
+    /// The number of such files in the present.
+    pub count: u64,
+    /// The paths of the first of them.
+    pub paths: Vec<PathBuf>,
+    /// Whether contents that only snapshots have are affected.
+    pub affects_snapshots: bool,
+}
+
+/// A namespace at the end of a chain and its tail.
+struct ReplayedState {
+    namespace: Namespace,
+    uses: CountedUses,
+    data: TailData,
+    tail: TailOutcome,
+    failure: Option<StateRemark>,
+}
+
+impl VolumeDisks {
+    /// Indexes the pieces of the kit's volume. `scratch` must be an empty private directory, and must exist for as long
+    /// as the result is used. See [`PieceIndex::update`] for `expect` and `progress`. Blocks.
+    pub fn open(
+        backends: &[BackendFiles],
+        kit: &RecoveryKit,
+        scratch: &Path,
+        expect: &(dyn Fn(u64) + Sync),
+        progress: &(dyn Fn() + Sync),
+    ) -> Result<Self, DiskError> {
+        // Backups of the metadata are stored like a volume with the id of the cluster.
+        let backups = VolumeId::from_bytes(*kit.cluster.as_bytes());
+        let volumes = Some(vec![kit.volume_id, backups]);
+        let index = PieceIndex::new(backends, volumes, &scratch.join("pieces"))?;
+        index.update(expect, progress)?;
+        // Running agents remove an entry of the tail when its journal is stored. So the tail is opened first, and the
+        // index is then brought up to date, which also completes what was pushed while the first update ran.
+        let tail = index.tail_files(kit.volume_id);
+        index.update(expect, progress)?;
+        Ok(Self {
+            index: Arc::new(index),
+            volume: kit.volume_id,
+            key: kit.key.clone(),
+            tail,
+            scratch: scratch.to_owned(),
+        })
+    }
+
+    /// Builds the namespace of a state. A state that was opened before must have been dropped. Blocks.
+    pub async fn open_state(
+        &self,
+        wanted: WantedState,
+        label: &LabelFacts,
+        hide_snapshots: bool,
+    ) -> Result<DiskVolume, DiskError> {
+        let clients = self.index.clients();
+        let mut search =
+            JournalSearch::new(&self.index, self.volume, &clients, &self.key, &self.scratch)?;
+        let mut chain = search.choose(wanted, label).await?;
+        let mut tail_until = (wanted == WantedState::Newest).then_some(Epoch(u64::MAX));
+        let mut state = self.replay(&search, &chain.spans, label, tail_until)?;
+        let mut remarks = Vec::new();
+        // A recovery that could not see the files has begun a new history, which must not hide the former one.
+        while wanted == WantedState::Newest
+            && let Some(root) = chain.spans.first().filter(|root| root.first == Some(1))
+            && chain.newer.is_none()
+            && is_blank(&state.namespace)?
+            && search.has_before(root.epoch)
+        {
+            tail_until = Some(root.epoch);
+            search.forget_from(root.epoch);
+            drop(state);
+            chain = search.choose(wanted, label).await?;
+            state = self.replay(&search, &chain.spans, label, tail_until)?;
+            remarks = vec![StateRemark::EmptyHistorySkipped];
+        }
+        let head = chain.spans.last().map(|span| (span.id, span.epoch));
+        if head.is_none() && state.tail.operations == 0 {
+            return Err(self.why_no_state(chain));
+        }
+        let head = head.unwrap_or_default();
+        if matches!(wanted, WantedState::Journal(id, _) if id != head.0) {
+            return Err(self.why_no_state(chain));
+        }
+        if wanted == WantedState::Newest {
+            let label_head = label.head.filter(|_| remarks.is_empty());
+            let is_behind = label_head.is_some_and(|(id, epoch)| id > head.0 && epoch >= head.1);
+            remarks.extend(missing_changes(chain.newer, state.tail, is_behind));
+            remarks.extend(search.other_history(&chain.spans, label).await?);
+        } else {
+            remarks.extend(chain.newer);
+        }
+        self.finish(state, head, remarks, hide_snapshots)
+    }
+
+    fn why_no_state(&self, chain: ChosenChain) -> DiskError {
+        match chain.newer {
+            Some(StateRemark::NewerJournals { reason, .. })
+                if reason != UnusableMeta::Incomplete =>
+            {
+                DiskError::Journal(reason)
+            }
+            _ if self.index.knows(self.volume) => DiskError::TooFewDisks,
+            _ => DiskError::NoPieces,
+        }
+    }
+
+    /// Replays a chain, and the tails of the epochs before `tail_until`. A journal that does not fit ends the replay.
+    fn replay(
+        &self,
+        search: &JournalSearch<'_>,
+        chain: &[MetaSpan],
+        label: &LabelFacts,
+        tail_until: Option<Epoch>,
+    ) -> Result<ReplayedState, DiskError> {
+        let media: Arc<dyn Media> = Arc::new(DiskMedia);
+        let dir = self.scratch.join("names");
+        Namespace::reset(&dir)?;
+        let mut state = ReplayedState {
+            namespace: Namespace::open(&dir)?,
+            uses: CountedUses::default(),
+            data: TailData::new(&self.scratch),
+            tail: TailOutcome::default(),
+            failure: None,
+        };
+        for span in chain {
+            let file = search.file((span.id, span.epoch));
+            if span.first.is_none() {
+                load_checkpoint(&media, &state.namespace, &[file])?;
+                state.uses.checkpoint = span.epoch;
+                continue;
+            }
+            let replayed = visit(&media, &file, |frame| {
+                if frame.kind == KIND_RECORD {
+                    state.namespace.replay(frame.payload)?;
+                    let extents = Namespace::record_extents(frame.payload)?.into_iter();
+                    let counted = extents.filter(|extent| extent.datafile <= COUNTED_ID_MAX);
+                    let uses = counted.map(|extent| (extent.datafile, (span.epoch, extent)));
+                    state.uses.named.extend(uses);
+                }
+                Ok(())
+            });
+            match replayed {
+                Ok(_) => {}
+                Err(MountError::Namespace(error @ NamespaceError::Replay { .. })) => {
+                    state.failure = Some(StateRemark::ReplayFailed(error.to_string()));
+                    return Ok(state);
+                }
+                Err(error) => return Err(error.into()),
+            }
+        }
+        if let Some(until) = tail_until {
+            let sequence = state.namespace.applied_sequence();
+            let last = search.record_at(chain, sequence);
+            let known = last.map(|record| (sequence, crc32fast::hash(&record)));
+            let replay = TailReplay {
+                volume: self.volume,
+                key: &self.key,
+                namespace: &state.namespace,
+                data: &mut state.data,
+                known: known.into_iter().collect(),
+            };
+            let head_epoch = chain.last().map(|head| head.epoch);
+            let from = head_epoch.max(label.rollbacks.keys().last().copied());
+            state.tail = replay.run(&self.tail, from.unwrap_or_default()..until)?;
+        }
+        Ok(state)
+    }
+
+    fn finish(
+        &self,
+        state: ReplayedState,
+        head: (DatafileId, Epoch),
+        mut remarks: Vec<StateRemark>,
+        hide_snapshots: bool,
+    ) -> Result<DiskVolume, DiskError> {
+        let volume = (self.volume, &self.key);
+        let contents = DiskContents::new(&self.index, volume, state.data, state.uses);
+        let contents = Arc::new(contents);
+        let live = state.namespace.live_datafiles()?.into_iter();
+        let store = Arc::new(DiskStore {
+            contents: Arc::clone(&contents),
+            used_bytes: live.fold(0, |sum, (_, bytes)| bytes.saturating_add(sum)),
+        });
+        let options = FileSystemOptions {
+            read_only: true,
+            control_socket: None,
+            hide_snapshots,
+        };
+        let changed_ms = time_ms(state.namespace.clock());
+        let namespace = Arc::new(state.namespace);
+        let filesystem = FileSystem::new(namespace, store, options, Caller::current())?;
+        remarks.extend(state.failure);
+        remarks.extend(
+            filesystem
+                .is_restoring()
+                .then_some(StateRemark::RestoreUnfinished),
+        );
+        Ok(DiskVolume {
+            filesystem: Arc::new(filesystem),
+            head,
+            changed_ms,
+            tail_operations: state.tail.operations,
+            remarks,
+            contents,
+        })
+    }
+}
+
+/// Decides whether changes after the newest state are missing. `is_behind` says that the label has a newer head.
+fn missing_changes(
+    newer_journals: Option<StateRemark>,
+    tail: TailOutcome,
+    is_behind: bool,
+) -> Option<StateRemark> {
+    // The tail has the operations of a journal whose push was interrupted.
+    let is_continued = tail.operations > 0 && !tail.has_gap;
+    let unexplained = newer_journals.filter(|remark| {
+        let is_incomplete = matches!(
+            remark,
+            StateRemark::NewerJournals {
+                count: 1,
+                reason: UnusableMeta::Incomplete
+            }
+        );
+        !(is_continued && is_incomplete)
+    });
+    let is_elsewhere = tail.has_gap || (is_behind && !is_continued);
+    unexplained
+        .or(is_elsewhere.then_some(StateRemark::NewerChangesElsewhere))
+        .or(tail.is_damaged.then_some(StateRemark::TailDamaged))
+}
+
+impl DiskVolume {
+    /// Finds the files of which a part cannot be read, as far as the index tells. Damage shows only when a piece is
+    /// read. Blocks.
+    pub fn endangered_files(&self) -> Result<EndangeredFiles, DiskError> {
+        let namespace = self.filesystem.namespace();
+        let mut stored = BTreeMap::new();
+        for (datafile, _) in namespace.live_datafiles()? {
+            stored.insert(datafile, self.contents.stored_bytes(datafile)?);
+        }
+        let mut found = EndangeredFiles::default();
+        let mut named = BTreeSet::new();
+        let mut last = None;
+        namespace.references(&mut |owner, extent| {
+            let range = extent.offset..extent.offset + extent.bytes;
+            let is_stored = stored.get(&extent.datafile) >= Some(&range.end);
+            if !is_stored && !self.contents.is_in_tail(extent.datafile, &range) {
+                match owner {
+                    // The extents of a file follow each other.
+                    Owner::File(file) if last.replace(file.ino) != Some(file.ino) => {
+                        found.count += 1;
+                        named.extend((named.len() < NAMED_FILES_MAX).then_some(file.ino));
+                    }
+                    Owner::File(_) => {}
+                    Owner::Snapshot(_) => found.affects_snapshots = true,
+                }
+            }
+            ControlFlow::Continue(())
+        })?;
+        found.paths = namespace.paths(&named)?.into_keys().collect();
+        Ok(found)
+    }
+}
+
+/// Returns the time of the newest operation in the tails that these backends hold of a volume, in ms since the Unix
+/// epoch. Blocks.
+pub fn newest_tail_ms(backends: &[BackendFiles], kit: &RecoveryKit) -> Option<u64> {
+    let of_backend = |files: &BackendFiles| StoredTailFile::open_all(&files.tails, kit.volume_id);
+    let files = backends.iter().flat_map(of_backend).collect();
+    newest_time(files, kit.volume_id, &kit.key).map(time_ms)
+}

@@ -1,0 +1,454 @@
+//! Walks the tree, makes its directories, and writes the plan. The plan is a table with these rows:
+//!
+//! ```text
+//! d | number                               a directory; parents come before their children
+//! e | datafile | offset | inode | start    a step of the copy; the last step of a file also finishes it
+//! f | inode                                the first name of a file that may have several
+//! l | number                               a further name
+//! ```
+
+use super::report::{FileFault, LIST_FILE};
+use super::target::Existing;
+use super::work_dir::{DataPosition, WORK_DIR};
+use super::{ExtractProgress, Extraction};
+use crate::disks::DiskError;
+use qsfs_fs::filesystem::{DirectoryEntry, FileSystem, FsError, NAME_BYTES_MAX};
+use qsfs_fs::namespace::{Attributes, Ino};
+use serde::{Deserialize, Serialize};
+use std::ffi::OsStr;
+use std::ops::ControlFlow;
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Component, Path, PathBuf};
+
+pub(super) const DIRECTORIES: u8 = b'd';
+pub(super) const STEPS: u8 = b'e';
+const FIRST_NAMES: u8 = b'f';
+pub(super) const LINKS: u8 = b'l';
+/// No step crosses a multiple of this offset in its datafile, so that the steps of one window are read together.
+pub(super) const WINDOW_BYTES: u64 = 4 << 20;
+/// The number of entries or extents that are read from the namespace at a time.
+const PAGE: usize = 1_024;
+const INCOMPLETE_SUFFIX: &str = ".qsfs-incomplete";
+
+/// A path in the target, as bytes because a name need not be text.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(super) struct PlannedPath(Vec<u8>);
+
+impl PlannedPath {
+    fn of(path: &Path) -> Self {
+        Self(path.as_os_str().as_bytes().to_vec())
+    }
+
+    pub(super) fn path(&self) -> &Path {
+        Path::new(OsStr::from_bytes(&self.0))
+    }
+}
+
+/// A directory of the target.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct PlannedDirectory {
+    pub(super) path: PlannedPath,
+    pub(super) attributes: Attributes,
+    /// Whether this run has created it, so that nothing can be in the way.
+    is_new: bool,
+    /// False for a directory that only leads to a path that was asked for.
+    is_wanted: bool,
+}
+
+/// A name of a file that is not a directory.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(super) struct PlannedFile {
+    pub(super) path: PlannedPath,
+    parent: Ino,
+    pub(super) attributes: Attributes,
+    /// Whether an earlier run has left an incomplete copy.
+    pub(super) has_incomplete: bool,
+}
+
+/// Copies bytes from a datafile to a part. A file without contents has one step without bytes.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct CopyStep {
+    pub(super) position: DataPosition,
+    pub(super) bytes: u64,
+    pub(super) ino: Ino,
+    /// The offset in the file.
+    pub(super) start: u64,
+    /// Set in the last step of the file.
+    pub(super) finishes: Option<PlannedFile>,
+}
+
+/// A further name of a file, and its first name.
+pub(super) type PlannedLink = (PlannedFile, PlannedPath);
+
+/// A path that was asked for: each of its names, with the attributes of what it names.
+#[derive(Debug)]
+pub(super) struct Root(Vec<(Vec<u8>, Attributes)>);
+
+impl Root {
+    pub(super) fn names(&self) -> Vec<&[u8]> {
+        self.0.iter().map(|(name, _)| name.as_slice()).collect()
+    }
+}
+
+/// Looks up a path from the root of the volume. Symlinks are not followed.
+fn look_up(filesystem: &FileSystem, path: &Path) -> Result<Root, DiskError> {
+    let missing = || DiskError::NoSuchPath(path.to_owned());
+    let mut found = Vec::new();
+    let mut parent = filesystem.getattr(Ino::ROOT)?;
+    for component in path.components() {
+        let name = match component {
+            Component::RootDir | Component::CurDir => continue,
+            Component::Normal(name) if parent.kind() == libc::S_IFDIR => name.as_bytes(),
+            _ => return Err(missing()),
+        };
+        parent = filesystem.lookup(parent.ino, name)?.ok_or_else(missing)?;
+        found.push((name.to_vec(), parent));
+    }
+    Ok(Root(found))
+}
+
+/// Finds the paths that were asked for, and leaves out those that lie within another one.
+pub(super) fn resolve(filesystem: &FileSystem, paths: &[PathBuf]) -> Result<Vec<Root>, DiskError> {
+    let found = paths.iter().map(|path| look_up(filesystem, path));
+    let mut roots = found.collect::<Result<Vec<_>, _>>()?;
+    roots.sort_by(|one, other| one.names().cmp(&other.names()));
+    if roots.is_empty() {
+        roots.push(Root(Vec::new()));
+    }
+    let mut kept: Vec<Root> = Vec::new();
+    for root in roots {
+        // A directory does not list its snapshots, so they lie within no other path.
+        let is_within = |outer: &Root| {
+            let rest = root.0.get(outer.0.len()..).unwrap_or_default();
+            root.names().starts_with(&outer.names())
+                && !rest.iter().any(|(_, found)| found.ino.is_snapshot_list())
+        };
+        if !kept.iter().any(is_within) {
+            kept.push(root);
+        }
+    }
+    Ok(kept)
+}
+
+/// Returns the entries of a directory after a cookie, at most a page of them. `.` and `..` are among them.
+fn entries_after(
+    filesystem: &FileSystem,
+    directory: Ino,
+    cookie: u64,
+) -> Result<Vec<DirectoryEntry>, FsError> {
+    let mut page = Vec::new();
+    let handle = filesystem.opendir(directory)?;
+    let listed = filesystem.readdir(directory, handle, cookie, true, &mut |entry| {
+        page.push(entry);
+        match page.len() < PAGE {
+            true => ControlFlow::Continue(()),
+            false => ControlFlow::Break(()),
+        }
+    });
+    filesystem.releasedir(handle);
+    listed.map(|()| page)
+}
+
+/// Passes the name and the attributes of each entry of a directory to `visit`.
+fn for_each_entry(
+    filesystem: &FileSystem,
+    directory: Ino,
+    visit: &mut dyn FnMut(&[u8], Option<Attributes>) -> Result<(), DiskError>,
+) -> Result<(), DiskError> {
+    let mut cookie = 0;
+    loop {
+        let page = entries_after(filesystem, directory, cookie)?;
+        for DirectoryEntry { entry, attributes } in &page {
+            cookie = entry.cookie;
+            if !matches!(&entry.name[..], b"." | b"..") {
+                visit(&entry.name, *attributes)?;
+            }
+        }
+        if page.len() < PAGE {
+            return Ok(());
+        }
+    }
+}
+
+/// Passes the entries of the directory at `path` to `visit`, or else the file itself.
+pub fn list_path(
+    filesystem: &FileSystem,
+    path: &Path,
+    visit: &mut dyn FnMut(&Path, &Attributes),
+) -> Result<(), DiskError> {
+    let Root(names) = look_up(filesystem, path)?;
+    let path: PathBuf = names
+        .iter()
+        .map(|(name, _)| OsStr::from_bytes(name))
+        .collect();
+    let found = match names.last() {
+        Some((_, found)) => *found,
+        None => filesystem.getattr(Ino::ROOT)?,
+    };
+    if found.kind() != libc::S_IFDIR {
+        visit(&path, &found);
+        return Ok(());
+    }
+    for_each_entry(filesystem, found.ino, &mut |name, attributes| {
+        if let Some(attributes) = attributes {
+            visit(&path.join(OsStr::from_bytes(name)), &attributes);
+        }
+        Ok(())
+    })
+}
+
+fn numbered(table: u8, number: u64) -> Vec<u8> {
+    [&[table][..], &number.to_be_bytes()].concat()
+}
+
+/// The counters of a plan that is being written.
+#[derive(Default)]
+struct PlanCounts {
+    directories: u64,
+    links: u64,
+    bytes: u64,
+    /// Whether a file with one link can have two names. Two paths can lead to the same file in a snapshot.
+    may_meet_twice: bool,
+}
+
+impl Extraction<'_> {
+    /// Writes the plan, and returns the number of bytes to copy.
+    pub(super) fn make_plan(&mut self, roots: &[Root]) -> Result<u64, DiskError> {
+        let filesystem = &self.volume.filesystem;
+        let mut counts = PlanCounts {
+            may_meet_twice: roots.len() > 1,
+            ..PlanCounts::default()
+        };
+        for root in roots {
+            self.add_root(root, &mut counts)?;
+        }
+        // The rows of the directories are the queue of this walk.
+        let mut next = 0;
+        while let Some(dir) = self
+            .plan
+            .get::<PlannedDirectory>(&numbered(DIRECTORIES, next))?
+        {
+            next += 1;
+            if dir.is_wanted {
+                for_each_entry(filesystem, dir.attributes.ino, &mut |name, attributes| {
+                    (self.progress)(ExtractProgress::Planned(1));
+                    let added = self.add_entry(&dir, (name, attributes), true, &mut counts);
+                    added.map(drop)
+                })?;
+            }
+        }
+        Ok(counts.bytes)
+    }
+
+    fn add_root(&mut self, root: &Root, counts: &mut PlanCounts) -> Result<(), DiskError> {
+        let mut dir = PlannedDirectory {
+            path: PlannedPath::of(Path::new("")),
+            attributes: self.volume.filesystem.getattr(Ino::ROOT)?,
+            is_new: false,
+            is_wanted: true,
+        };
+        if root.0.is_empty() {
+            return self.add_directory(&dir, counts);
+        }
+        for (at, (name, attributes)) in root.0.iter().enumerate() {
+            let is_wanted = at + 1 == root.0.len();
+            match self.add_entry(&dir, (name, Some(*attributes)), is_wanted, counts)? {
+                Some(child) => dir = child,
+                None => break,
+            }
+        }
+        Ok(())
+    }
+
+    fn add_directory(
+        &mut self,
+        dir: &PlannedDirectory,
+        counts: &mut PlanCounts,
+    ) -> Result<(), DiskError> {
+        let key = numbered(DIRECTORIES, counts.directories);
+        counts.directories += 1;
+        Ok(self.plan.insert(&key, dir)?)
+    }
+
+    /// Plans one entry of a directory. Returns the entry if it is a directory that the target has now.
+    fn add_entry(
+        &mut self,
+        dir: &PlannedDirectory,
+        (name, attributes): (&[u8], Option<Attributes>),
+        is_wanted: bool,
+        counts: &mut PlanCounts,
+    ) -> Result<Option<PlannedDirectory>, DiskError> {
+        let parent = dir.attributes.ino;
+        let is_plain = !name.is_empty() && !name.contains(&b'/') && !name.contains(&0);
+        let Some(attributes) = attributes.filter(|_| is_plain) else {
+            let shown = [&dir.path.0[..], b"/", name].concat();
+            let shown = Path::new(OsStr::from_bytes(&shown));
+            return self
+                .reporter
+                .problem(shown, FileFault::Invalid)
+                .map(|()| None);
+        };
+        let mut path = dir.path.path().join(OsStr::from_bytes(name));
+        let is_reserved = |own: &str| own.as_bytes().eq_ignore_ascii_case(name);
+        if dir.path.0.is_empty() && [WORK_DIR, LIST_FILE].into_iter().any(is_reserved) {
+            let renamed = path.with_added_extension("from-volume");
+            let fault = FileFault::Renamed(renamed.clone());
+            self.reporter.problem(&path, fault)?;
+            path = renamed;
+        }
+        if attributes.kind() != libc::S_IFDIR {
+            let file = PlannedFile {
+                path: PlannedPath::of(&path),
+                parent,
+                attributes,
+                has_incomplete: false,
+            };
+            return self.add_file(file, dir.is_new, counts).map(|()| None);
+        }
+        if !self.is_child(parent, attributes.ino)? {
+            return self
+                .reporter
+                .problem(&path, FileFault::Invalid)
+                .map(|()| None);
+        }
+        let made = self.target.make_directory(&path);
+        let Some(is_new) = self.reporter.check(&path, made)? else {
+            return Ok(None);
+        };
+        self.reporter.report.directories += u64::from(is_wanted);
+        let child = PlannedDirectory {
+            path: PlannedPath::of(&path),
+            attributes,
+            is_new,
+            is_wanted,
+        };
+        self.add_directory(&child, counts)?;
+        Ok(Some(child))
+    }
+
+    /// Whether a directory names this parent as its own. Otherwise the directories could form a circle.
+    fn is_child(&self, parent: Ino, child: Ino) -> Result<bool, DiskError> {
+        let namespace = self.volume.filesystem.namespace();
+        Ok(parent.is_snapshot_list()
+            || child.is_snapshot_list()
+            || (child != parent && namespace.parent(child)? == Some(parent)))
+    }
+
+    fn add_file(
+        &mut self,
+        mut file: PlannedFile,
+        is_in_new_directory: bool,
+        counts: &mut PlanCounts,
+    ) -> Result<(), DiskError> {
+        let mut existing = Existing::Nothing;
+        if !is_in_new_directory {
+            let found = self.target.existing(file.path.path(), &file.attributes);
+            existing = match self.reporter.check(file.path.path(), found)? {
+                Some(Existing::Other) => {
+                    return self.reporter.problem(file.path.path(), FileFault::Taken);
+                }
+                Some(existing) => existing,
+                None => return Ok(()),
+            };
+        }
+        let mut first = None;
+        if file.attributes.nlink > 1 || counts.may_meet_twice {
+            let key = numbered(FIRST_NAMES, file.attributes.ino.0);
+            first = self.plan.get::<PlannedPath>(&key)?;
+            if first.is_none() {
+                self.plan.insert(&key, &file.path)?;
+            }
+        }
+        if existing == Existing::Same {
+            self.reporter.report.known += 1;
+            return Ok(());
+        }
+        if let Some(first) = first {
+            counts.links += 1;
+            let link: PlannedLink = (file, first);
+            return Ok(self.plan.insert(&numbered(LINKS, counts.links), &link)?);
+        }
+        if !is_in_new_directory {
+            let incomplete = self.incomplete_path(&file)?;
+            file.has_incomplete = matches!(self.target.stat(&incomplete), Ok(Some(_)));
+        }
+        self.add_steps(file, counts)
+    }
+
+    /// Adds the steps that copy a file, except those that an earlier run has done.
+    fn add_steps(&mut self, file: PlannedFile, counts: &mut PlanCounts) -> Result<(), DiskError> {
+        let Attributes { ino, size, .. } = file.attributes;
+        let namespace = self.volume.filesystem.namespace();
+        let has_contents = file.attributes.kind() == libc::S_IFREG && file.attributes.allocated > 0;
+        // The step that comes last in the order of the data is held back, so that it can finish the file.
+        let mut last: Option<CopyStep> = None;
+        let mut from = 0;
+        while has_contents && from < size {
+            let extents = namespace.extents(ino, from, size, PAGE)?;
+            let is_last_page = extents.len() < PAGE;
+            for extent in extents {
+                from = from.max(extent.start);
+                let end = extent.end().min(size);
+                while from < end {
+                    let offset = extent.offset + (from - extent.start);
+                    let mut step = CopyStep {
+                        position: (extent.datafile, offset),
+                        bytes: (end - from).min(WINDOW_BYTES - offset % WINDOW_BYTES),
+                        ino,
+                        start: from,
+                        finishes: None,
+                    };
+                    from += step.bytes;
+                    match &mut last {
+                        None => last = Some(step),
+                        Some(last) => {
+                            if step.position >= last.position {
+                                std::mem::swap(last, &mut step);
+                            }
+                            if !self.parts.has(ino, step.position) {
+                                self.add_step(&step, counts)?;
+                            }
+                        }
+                    }
+                }
+            }
+            if is_last_page {
+                break;
+            }
+        }
+        let last = last.unwrap_or(CopyStep {
+            position: DataPosition::default(),
+            bytes: 0,
+            ino,
+            start: 0,
+            finishes: None,
+        });
+        let finishes = Some(file);
+        self.add_step(&CopyStep { finishes, ..last }, counts)
+    }
+
+    fn add_step(&self, step: &CopyStep, counts: &mut PlanCounts) -> Result<(), DiskError> {
+        let (datafile, offset) = step.position;
+        let mut key = vec![STEPS];
+        for number in [datafile.0, offset, step.ino.0, step.start] {
+            key.extend(number.to_be_bytes());
+        }
+        counts.bytes += step.bytes;
+        Ok(self.plan.insert(&key, step)?)
+    }
+
+    /// Returns the path for what can be had of an incomplete file. No file of the volume has that path.
+    pub(super) fn incomplete_path(&self, file: &PlannedFile) -> Result<PathBuf, DiskError> {
+        let path = file.path.path();
+        let name = path.file_name().unwrap_or_default().as_bytes();
+        let mut chosen = [name, INCOMPLETE_SUFFIX.as_bytes()].concat();
+        let namespace = self.volume.filesystem.namespace();
+        if chosen.len() > NAME_BYTES_MAX || namespace.lookup(file.parent, &chosen)?.is_some() {
+            let suffix = format!(".{}{INCOMPLETE_SUFFIX}", file.attributes.ino.0);
+            let text = String::from_utf8_lossy(name);
+            let kept = text.floor_char_boundary(NAME_BYTES_MAX - suffix.len());
+            chosen = [&text[..kept], &suffix].concat().into_bytes();
+        }
+        Ok(path.with_file_name(OsStr::from_bytes(&chosen)))
+    }
+}

@@ -1,0 +1,264 @@
+//! What an extraction has done, and the file in the target that says what is incomplete.
+
+use super::work_dir::ExtractDir;
+use crate::disks::DiskError;
+use crate::disks::remark::StateRemark;
+use crate::local_file::Lacking;
+use rustix::io::Errno;
+use std::fs::{self, File};
+use std::io::{self, BufWriter, ErrorKind, Write};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Path, PathBuf};
+
+/// The target has this file for as long as it lacks anything.
+pub(super) const LIST_FILE: &str = "QSFS-INCOMPLETE.txt";
+/// The number of problems that stay in memory. The list has all.
+const KEPT_PROBLEMS_MAX: usize = 1_000;
+
+const UNFINISHED: &str = "The extraction into this directory has not finished, so files are missing.\n\
+    Run the same `qsfs extract` command again. It continues where it has stopped.\n";
+const INCOMPLETE: &str = "This directory lacks a part of the volume. What is missing is listed below.\n\
+    A file whose name ends in .qsfs-incomplete has zeros where its data is missing.\n\
+    If you find more disks, run `qsfs extract` again with all of them and with the same --to.\n\n";
+
+/// Why a file is not in the target as it is in the volume.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum FileFault {
+    /// The disks lack some of its contents.
+    #[error("incomplete: {missing_bytes} of {bytes} bytes are missing")]
+    Incomplete {
+        /// The number of bytes that cannot be read.
+        missing_bytes: u64,
+        /// The size of the file.
+        bytes: u64,
+    },
+    /// It is a further name of a file that was not written.
+    #[error("not written: it is a hard link to {}, which is not complete", escaped(.0))]
+    LinkToIncomplete(PathBuf),
+    /// The name is taken.
+    #[error("not written: a different file has this name, and was not replaced")]
+    Taken,
+    /// No mount can have made this entry.
+    #[error("not written: the entry is invalid in the volume")]
+    Invalid,
+    /// The target refuses the file.
+    #[error("not written: {}", io::Error::from_raw_os_error(*.0))]
+    Refused(i32),
+    /// The target has refused an attribute that it should take.
+    #[error("written, but without {attribute}: {}", io::Error::from_raw_os_error(*errno))]
+    Attribute {
+        /// Names the attribute.
+        attribute: String,
+        /// The error of the operating system.
+        errno: i32,
+    },
+    /// The extraction needs the name for itself.
+    #[error("written as {}, because the extraction uses its name", escaped(.0))]
+    Renamed(PathBuf),
+}
+
+/// A file that is not in the target as it is in the volume.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct FileProblem {
+    /// The path from the root of the volume.
+    pub path: PathBuf,
+    /// What is wrong.
+    pub fault: FileFault,
+}
+
+impl std::fmt::Display for FileProblem {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{}: {}", escaped(&self.path), self.fault)
+    }
+}
+
+/// Shows a path in one line, and so that it cannot steer a terminal.
+pub fn escaped(path: &Path) -> String {
+    let mut text = String::new();
+    for chunk in path.as_os_str().as_encoded_bytes().utf8_chunks() {
+        for letter in chunk.valid().chars() {
+            match letter.is_control() || letter == '\\' {
+                true => text.extend(letter.escape_default()),
+                false => text.push(letter),
+            }
+        }
+        text.extend(chunk.invalid().escape_ascii().map(char::from));
+    }
+    text
+}
+
+/// The result of an extraction.
+#[derive(Debug, Clone, Default)]
+pub struct ExtractReport {
+    /// The number of complete files, symlinks and special files that this run has written.
+    pub written: u64,
+    /// The size of these files.
+    pub bytes: u64,
+    /// The number of files that an earlier run had written.
+    pub known: u64,
+    /// The number of directories.
+    pub directories: u64,
+    /// The number of files of which the disks lack contents.
+    pub incomplete: u64,
+    /// The number of all problems.
+    pub problem_count: u64,
+    /// The first problems.
+    pub problems: Vec<FileProblem>,
+    /// The number of files that have this user as their owner, because only root may give files away.
+    pub without_owner: u64,
+    /// The number of files with other attributes that this user may not set, or that the target does not support.
+    pub without_attributes: u64,
+    /// The file that lists all that is missing, if anything is.
+    pub list: Option<PathBuf>,
+}
+
+/// Collects the result.
+pub(super) struct Reporter {
+    pub(super) report: ExtractReport,
+    target: PathBuf,
+    /// The list as it will be at the end.
+    draft: (PathBuf, BufWriter<File>),
+    is_state_incomplete: bool,
+}
+
+/// Whether an error of the target concerns all files, so that it is of no use to go on.
+fn is_fatal(errno: Errno) -> bool {
+    use Errno as E;
+    [E::NOSPC, E::DQUOT, E::IO, E::ROFS, E::NOTCONN, E::MFILE].contains(&errno)
+}
+
+fn create_anew(path: &Path) -> io::Result<File> {
+    match fs::remove_file(path) {
+        Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
+        _ => {}
+    }
+    // The names of the files may be secret.
+    let mut options = File::options();
+    options.write(true).create_new(true).mode(0o600).open(path)
+}
+
+impl Reporter {
+    /// Marks the target as unfinished.
+    pub(super) fn begin(dir: &ExtractDir, remarks: &[StateRemark]) -> Result<Self, DiskError> {
+        let list = dir.target().join(LIST_FILE);
+        create_anew(&list)
+            .and_then(|mut file| file.write_all(UNFINISHED.as_bytes()))
+            .map_err(DiskError::io("write", &list))?;
+        let mut head = INCOMPLETE.to_owned();
+        let losses = remarks.iter().filter(|remark| remark.is_loss());
+        head.extend(losses.clone().map(|remark| format!("{remark}\n")));
+        let path = dir.scratch().join(LIST_FILE);
+        let draft = create_anew(&path).and_then(|mut file| {
+            file.write_all(head.as_bytes())?;
+            Ok(BufWriter::new(file))
+        });
+        let draft = draft.map_err(DiskError::io("write", &path))?;
+        Ok(Self {
+            report: ExtractReport::default(),
+            target: dir.target().to_owned(),
+            draft: (path, draft),
+            is_state_incomplete: losses.count() > 0,
+        })
+    }
+
+    pub(super) fn problem(&mut self, path: &Path, fault: FileFault) -> Result<(), DiskError> {
+        let report = &mut self.report;
+        report.problem_count += 1;
+        report.incomplete += u64::from(matches!(
+            fault,
+            FileFault::Incomplete { .. } | FileFault::LinkToIncomplete(_)
+        ));
+        let problem = FileProblem {
+            path: path.to_owned(),
+            fault,
+        };
+        let (draft, file) = &mut self.draft;
+        writeln!(file, "{problem}").map_err(DiskError::io("write", draft))?;
+        if report.problems.len() < KEPT_PROBLEMS_MAX {
+            report.problems.push(problem);
+        }
+        Ok(())
+    }
+
+    /// Returns the value of a step on the target. If the step has failed for this file only, notes that and returns
+    /// `None`.
+    pub(super) fn check<T>(
+        &mut self,
+        path: &Path,
+        outcome: Result<T, Errno>,
+    ) -> Result<Option<T>, DiskError> {
+        let fault = match outcome {
+            Ok(value) => return Ok(Some(value)),
+            Err(errno) if is_fatal(errno) => return Err(self.stopped(errno)),
+            Err(Errno::EXIST) => FileFault::Taken,
+            Err(errno) => FileFault::Refused(errno.raw_os_error()),
+        };
+        self.problem(path, fault).map(|()| None)
+    }
+
+    /// Passes on the error of a step on the target if it concerns all files.
+    pub(super) fn check_fatal(&self, errno: Errno) -> Result<(), DiskError> {
+        match is_fatal(errno) {
+            true => Err(self.stopped(errno)),
+            false => Ok(()),
+        }
+    }
+
+    fn stopped(&self, errno: Errno) -> DiskError {
+        DiskError::io("write to", &self.target)(errno)
+    }
+
+    /// Notes the attributes that a file did not get. Those that nobody could have expected are only counted.
+    pub(super) fn lacking(
+        &mut self,
+        path: &Path,
+        lacking: Vec<(Lacking, Errno)>,
+    ) -> Result<(), DiskError> {
+        let mut lacks_others = false;
+        for (attribute, errno) in lacking {
+            use Errno as E;
+            let is_expected = [E::PERM, E::ACCESS, E::NOTSUP, E::INVAL, E::NOSYS].contains(&errno);
+            match attribute {
+                Lacking::Owner if is_expected => self.report.without_owner += 1,
+                _ if is_expected => lacks_others = true,
+                _ => {
+                    let fault = FileFault::Attribute {
+                        attribute: attribute.to_string(),
+                        errno: errno.raw_os_error(),
+                    };
+                    self.problem(path, fault)?;
+                }
+            }
+        }
+        self.report.without_attributes += u64::from(lacks_others);
+        Ok(())
+    }
+
+    /// Replaces the mark of an unfinished extraction with the list of what is missing, or removes it.
+    pub(super) fn end(&mut self) -> Result<(), DiskError> {
+        let list = self.target.join(LIST_FILE);
+        if self.report.problem_count == 0 && !self.is_state_incomplete {
+            return fs::remove_file(&list).map_err(DiskError::io("remove", &list));
+        }
+        let (draft, file) = &mut self.draft;
+        file.flush()
+            .and_then(|()| file.get_ref().sync_data())
+            .and_then(|()| fs::rename(draft, &list))
+            .map_err(DiskError::io("write", &list))?;
+        self.report.list = Some(list);
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::ffi::OsStr;
+    use std::os::unix::ffi::OsStrExt;
+
+    #[test]
+    fn a_name_cannot_add_a_line_to_the_list() {
+        let name = OsStr::from_bytes(b"gr\xc3\xbcn\n\x1b[2J\\\xff");
+        assert_eq!(escaped(Path::new(name)), r"grün\n\u{1b}[2J\\\xff");
+    }
+}
