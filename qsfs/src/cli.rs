@@ -135,6 +135,8 @@ pub(crate) enum QsfsCommand {
     Fsck(fsck::FsckArguments),
     /// Rehearse the recovery of a volume from its kit alone
     Drill(drill::DrillArguments),
+    /// Copy files straight from the disks, with nothing but the recovery kit
+    Extract(crate::extract::ExtractArguments),
     /// Serve volumes to Kubernetes, as a driver for the Container Storage Interface
     Csi(csi::CsiArguments),
     /// Set up the pods of a cluster in Kubernetes
@@ -255,6 +257,7 @@ impl QsfsCommand {
             Self::Csi(_) => DAEMON,
             // These commands are meant for a time when the cluster cannot be reached.
             Self::Recover(_)
+            | Self::Extract(_)
             | Self::Key(key::KeyCommand::Split(_) | key::KeyCommand::Combine(_)) => NOTHING,
             Self::Metad(_)
             | Self::Token(_)
@@ -351,6 +354,7 @@ pub(crate) async fn run(arguments: Cli) -> anyhow::Result<u8> {
         QsfsCommand::Csi(arguments) => csi::run(arguments, cluster).await?,
         QsfsCommand::Kubernetes(command) => kubernetes::run(command, cluster).await?,
         QsfsCommand::Drill(arguments) => drill::run(&arguments, cluster).await?,
+        QsfsCommand::Extract(arguments) => crate::extract::run(arguments).await?,
         QsfsCommand::Recover(arguments) => recover::run(arguments, cluster).await?,
         QsfsCommand::Quota(command) => quota::run(&command).await?,
         QsfsCommand::Status(arguments) => status::run(&arguments, cluster).await?,

@@ -1,12 +1,13 @@
 //! `qsfs drill`: mounts a volume from its recovery kit alone, as after the loss of its client, and compares it with the
 //! live volume.
 
+mod from_disks;
 mod kit_mount;
 pub(crate) mod schedule;
 
 use crate::output::{print, print_json, printable};
 use crate::progress;
-use crate::scratch::{KitArguments, ScratchVolume, until_interrupted};
+use crate::scratch::{KitArguments, LiveMount, ScratchVolume, until_interrupted};
 use anyhow::Context as _;
 use clap::Args;
 use kit_mount::KitMount;
@@ -15,7 +16,7 @@ use qsfs_proto::ErrorKind;
 use qsfs_proto::api::{DrillResult, Mutation};
 use qsfs_proto::clock::now_ms;
 use qsfs_recovery::drill::{TreeComparison, settle};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::{Instant, SystemTime};
 use tokio::task::spawn_blocking;
 
@@ -23,6 +24,14 @@ use tokio::task::spawn_blocking;
 pub(crate) struct DrillArguments {
     #[command(flatten)]
     volume: KitArguments,
+    /// Rehearse with only these disks and the kit, as after the loss of the whole cluster; repeat this for each disk
+    #[arg(
+        long,
+        value_name = "DISK",
+        requires = "kit",
+        conflicts_with = "schedule"
+    )]
+    from: Vec<PathBuf>,
     /// Number of random files of which up to 1 MiB is read
     #[arg(long, value_name = "N", default_value_t = 100)]
     sample: usize,
@@ -35,6 +44,12 @@ pub(crate) struct DrillArguments {
 }
 
 pub(crate) async fn run(arguments: &DrillArguments, cluster: Option<&Path>) -> anyhow::Result<()> {
+    if !arguments.from.is_empty() {
+        let outcome = until_interrupted(from_disks::rehearse(arguments, cluster)).await?;
+        let advice =
+            "`qsfs extract --list` with the same kit and disks shows which disks are missing";
+        return verdict(&report(outcome, arguments.json)?, advice);
+    }
     let scratch = ScratchVolume::prepare(&arguments.volume, cluster).await?;
     let connection = ClusterConnection::without_file(scratch.context.clone())?;
     let volume = connection.volume(&arguments.volume.volume).await?.id;
@@ -50,18 +65,11 @@ pub(crate) async fn run(arguments: &DrillArguments, cluster: Option<&Path>) -> a
             };
         }
     }
-    let outcome = until_interrupted(rehearse(&scratch, arguments.sample)).await?;
-    let mut result = outcome.unwrap_or_else(|error| DrillResult {
-        problem: qsfs_admin::message(&error),
-        ..DrillResult::default()
-    });
-    result.ended_ms = now_ms();
-    if arguments.json {
-        print_json("drill", &result)?
-    } else {
-        print(&format!("drill {}\n", describe(&result)))?
-    }
-    let passed = result.problem().is_none();
+    let mount = KitMount::start(&scratch);
+    let rehearsal = compare(scratch.live.as_ref(), mount, arguments.sample);
+    let result = report(until_interrupted(rehearsal).await?, arguments.json)?;
+    let advice = "check the kit with `qsfs key verify-kit`, and the volume with `qsfs fsck`";
+    let verdict = verdict(&result, advice);
     // The status and the schedule are about the present.
     if scratch.options.retained_state.is_none() {
         let record = Mutation::RecordDrill { volume, result };
@@ -70,14 +78,28 @@ pub(crate) async fn run(arguments: &DrillArguments, cluster: Option<&Path>) -> a
             .await
             .context("recording the drill")?;
     }
-    if passed {
-        Ok(())
+    verdict
+}
+
+/// Prints the result of a rehearsal, and returns it.
+fn report(outcome: anyhow::Result<DrillResult>, as_json: bool) -> anyhow::Result<DrillResult> {
+    let mut result = outcome.unwrap_or_else(|error| DrillResult {
+        problem: qsfs_admin::message(&error),
+        ..DrillResult::default()
+    });
+    result.ended_ms = now_ms();
+    if as_json {
+        print_json("drill", &result)?
     } else {
-        Err(CommandError::new(
-            ErrorKind::FindingsRemain,
-            "check the kit with `qsfs key verify-kit`, and the volume with `qsfs fsck`",
-        )
-        .into())
+        print(&format!("drill {}\n", describe(&result)))?
+    }
+    Ok(result)
+}
+
+fn verdict(result: &DrillResult, advice: &str) -> anyhow::Result<()> {
+    match result.problem() {
+        None => Ok(()),
+        Some(_) => Err(CommandError::new(ErrorKind::FindingsRemain, advice).into()),
     }
 }
 
@@ -99,23 +121,25 @@ pub(crate) fn describe(result: &DrillResult) -> String {
     )
 }
 
-async fn rehearse(scratch: &ScratchVolume, sample: usize) -> anyhow::Result<DrillResult> {
+/// Lets the live mount push, starts the second mount, and compares the two.
+async fn compare(
+    live: Option<&LiveMount>,
+    mount: impl Future<Output = anyhow::Result<KitMount>>,
+    sample: usize,
+) -> anyhow::Result<DrillResult> {
     let spinner = progress::spinner("mounting from the kit");
-    let since = match &scratch.live {
+    let since = match live {
         Some(live) => settle(&live.client, &live.report)
             .await
             .context("pushing the live volume")?,
         None => SystemTime::now(),
     };
     let begun = Instant::now();
-    let mount = KitMount::start(scratch).await?;
+    let mount = mount.await?;
     spinner.set_message("comparing");
     let comparison = TreeComparison {
         copy: mount.mountpoint.clone(),
-        live: scratch
-            .live
-            .as_ref()
-            .map(|live| live.report.mountpoint.clone()),
+        live: live.map(|live| live.report.mountpoint.clone()),
         since,
         sample,
     };

@@ -1,6 +1,7 @@
 //! `qsfs mount`: mount a volume. Unless `--foreground` is given, this starts the same binary again in the
 //! background and waits until the volume is mounted or the mount has failed.
 
+mod from_disks;
 pub(crate) mod helper;
 mod options;
 mod remount;
@@ -46,6 +47,18 @@ use std::time::Duration;
 /// How long a mount with `allow_offline` that has found no key waits to hear whether the volume exists.
 const NAME_CHECK_MAX: Duration = Duration::from_secs(5);
 
+/// The options that make a mount write, or that need a running mount.
+const NOT_FROM_DISKS: [&str; 8] = [
+    "takeover",
+    "replace",
+    "shared",
+    "leader_async",
+    "write_behind",
+    "never_lead",
+    "standby",
+    "discard_tail",
+];
+
 #[derive(Debug, Clone, Args)]
 pub(crate) struct MountArguments {
     /// Name of the volume; VOLUME@SNAPSHOT for a snapshot; VOLUME@2026-12-20T14:00 (UTC) or VOLUME@NUMBER for a
@@ -61,6 +74,13 @@ pub(crate) struct MountArguments {
     /// cluster]
     #[arg(long, value_name = "DIR")]
     state_dir: Option<PathBuf>,
+    /// Mount read-only from this disk, without a cluster: the directory of a backend, or the place where its disk is
+    /// mounted; repeat this for each disk
+    #[arg(long, value_name = "DISK", requires = "kit", conflicts_with_all = NOT_FROM_DISKS)]
+    from: Vec<PathBuf>,
+    /// With --from: fail if the disks lack a part of the volume
+    #[arg(long, hide = true, requires = "from")]
+    require_complete: bool,
     /// Become the writer even if another client holds the volume
     #[arg(long)]
     takeover: bool,
@@ -120,6 +140,9 @@ pub(crate) async fn run(
     cluster: Option<&Path>,
     log_level: Option<&str>,
 ) -> anyhow::Result<()> {
+    if !arguments.from.is_empty() {
+        return from_disks::run(&arguments, log_level).await;
+    }
     match tokio::task::block_in_place(wait_for_successor)
         .context("passing the mount to a new process")?
     {

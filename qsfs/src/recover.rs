@@ -4,10 +4,13 @@
 //! label -> scan all backends -> records -> with each kit: the newest complete state -> a backup file -> restore
 //! ```
 
+pub(crate) mod directories;
 mod former_authority;
 pub(crate) mod source;
+mod unread;
 mod volume_planner;
 
+use crate::disks::find::{FoundBackend, check_outside};
 use crate::metad::{NodeArguments, backup};
 use crate::output::{print, printable};
 use crate::progress;
@@ -17,22 +20,26 @@ use qsfs_admin::CommandError;
 use qsfs_metad::label::ClusterLabel;
 use qsfs_metad::state::kv::MemoryKv;
 use qsfs_proto::ErrorKind;
+use qsfs_proto::api::Volume;
 use qsfs_proto::clock::format_utc;
+use qsfs_recovery::internal::newest_tail_ms;
 use qsfs_recovery::plan::{
     BackendScan, Consent, Decision, FoundStripes, RecordSource, RecoveryPlan, VolumePlan, WorkDir,
+    newest_kit,
 };
 use qsfs_volume::kit::RecoveryKit;
-use qsfs_zstor::id::VolumeName;
 use qsfs_zstor::record::EncodingRecord;
-use source::LabelKeys;
+use source::{LabelKeys, Sources};
 use std::path::Path;
+use unread::UnreadBackends;
 use volume_planner::VolumePlanner;
 
 #[derive(Debug, Args)]
 pub(crate) struct RecoverArguments {
-    /// HOST:PORT of any agent, or the directory of any backend; the agents must run
-    #[arg(long, value_name = "SOURCE")]
-    from_backends: String,
+    /// The directories of the backends whose agents do not run; otherwise HOST:PORT of any agent, or the directory of
+    /// any backend
+    #[arg(long, value_name = "SOURCE", num_args = 1.., required = true)]
+    from_backends: Vec<String>,
     #[command(flatten)]
     keys: LabelKeys,
     #[command(flatten)]
@@ -46,10 +53,9 @@ pub(crate) struct RecoverArguments {
 }
 
 pub(crate) async fn run(arguments: RecoverArguments, cluster: Option<&Path>) -> anyhow::Result<()> {
-    let label = arguments
-        .keys
-        .open(&arguments.from_backends, cluster)
-        .await?;
+    let sources = Sources::find(&arguments.from_backends)?;
+    check_outside(&arguments.node.data(), &sources.directories)?;
+    let label = arguments.keys.open(&sources, cluster).await?;
     let answering = label.answering_metads().await?;
     if !answering.is_empty() {
         bail!(
@@ -61,6 +67,7 @@ pub(crate) async fn run(arguments: RecoverArguments, cluster: Option<&Path>) -> 
     let work_dir = open_work_dir(&arguments.node.data(), &label)?;
     let planned = make_plan(
         &label,
+        &sources.directories,
         &arguments.keys.kits()?,
         &work_dir,
         arguments.accept_loss,
@@ -68,7 +75,12 @@ pub(crate) async fn run(arguments: RecoverArguments, cluster: Option<&Path>) -> 
     .await;
     // Keys and decrypted journals must not stay on the disk, also after an error.
     let scratch = work_dir.clear_scratch()?;
-    let (plan, history) = planned?;
+    let FinishedPlan {
+        plan,
+        history,
+        unread,
+        without_agents,
+    } = planned?;
     backup::warn_of_new_address(&label, &arguments.node)?;
     let consent = Consent {
         apply: arguments.apply,
@@ -76,9 +88,7 @@ pub(crate) async fn run(arguments: RecoverArguments, cluster: Option<&Path>) -> 
     };
     match plan.decide(consent) {
         Decision::Refuse => {
-            let text = "nothing was changed, because something is missing; start further agents or give further kits, \
-                        or add --apply --accept-loss";
-            Err(CommandError::new(ErrorKind::FindingsRemain, text).into())
+            Err(CommandError::new(ErrorKind::FindingsRemain, unread.advice()).into())
         }
         Decision::ShowOnly => {
             print("nothing was changed; run this again with --apply to carry it out\n")
@@ -87,9 +97,25 @@ pub(crate) async fn run(arguments: RecoverArguments, cluster: Option<&Path>) -> 
             let file = scratch.join("backup");
             write_backup(&label, plan, history, &file)?;
             backup::apply(file, &arguments.node, &arguments.keys, cluster).await?;
+            if without_agents {
+                print(
+                    "then start the agents. A machine that was installed again takes its disks back with `qsfs token \
+                     create --role agent` and its former `qsfs agent join`\n",
+                )?;
+            }
             Ok(work_dir.remove()?)
         }
     }
+}
+
+/// A plan, with what the command must know to carry it out or to refuse it.
+struct FinishedPlan {
+    plan: RecoveryPlan,
+    /// What the backup has of the history.
+    history: MemoryKv,
+    unread: UnreadBackends,
+    /// Whether a backend was read from its directory.
+    without_agents: bool,
 }
 
 /// Takes the plan, so that its records are freed before the restore loads them again.
@@ -125,16 +151,17 @@ fn open_work_dir(data: &Path, label: &ClusterLabel) -> anyhow::Result<WorkDir> {
     Ok(work_dir)
 }
 
-/// Makes the plan, and prints each volume as soon as it is planned, because a large volume takes long. Also returns
-/// what the backup has of the history.
+/// Makes the plan, and prints each volume as soon as it is planned, because a large volume takes long.
 async fn make_plan(
     label: &ClusterLabel,
+    directories: &[FoundBackend],
     kits: &[RecoveryKit],
     work_dir: &WorkDir,
     accept_loss: bool,
-) -> anyhow::Result<(RecoveryPlan, MemoryKv)> {
+) -> anyhow::Result<FinishedPlan> {
     let backends = &label.backends()?;
-    let clients = &label.clients(backends)?;
+    let index = work_dir.path().join("index");
+    let clients = &directories::clients(label, backends, directories, &index).await?;
     let file = work_dir.clear_scratch()?.join("backup");
     let ((records, heads), history) = match source::fetch_backup(label, clients, &file).await {
         Ok(()) => (
@@ -153,6 +180,9 @@ async fn make_plan(
         &records,
     )
     .await?;
+    let mut unread = UnreadBackends::default();
+    unread.update(backends, clients)?;
+    unread.check_any_was_read(backends)?;
     let state = label.state();
     let mut planner = VolumePlanner {
         label,
@@ -166,20 +196,24 @@ async fn make_plan(
     let deleted = planner.deleted_volumes(&volumes)?;
     let mut plan = RecoveryPlan::from_backup(&[&volumes[..], &deleted].concat(), records, heads);
     for volume in &volumes {
-        print(&describe(
-            &volume.name,
-            &planner.add(volume, &mut plan).await?,
-        ))?;
+        let mut planned = planner.add(volume, &mut plan).await?;
+        unread.update(backends, clients)?;
+        let may_be_hidden = plan.allow_for_unread(&unread.all(), volume.policy, &mut planned);
+        planned
+            .notes
+            .extend(tail_note(volume, &planned, directories, kits));
+        print(&describe(volume, &planned, may_be_hidden))?;
     }
     for volume in deleted {
         let name = &volume.name;
         let Some(planned) = planner.add_deleted(&volume, accept_loss, &mut plan).await? else {
             print(&format!(
-                "volume {name} was deleted, and a part of it is gone; --accept-loss brings back the rest\n"
+                "volume {name} was deleted, and a part of it is not on the backends that were read; --accept-loss \
+                 brings back the rest\n"
             ))?;
             continue;
         };
-        print(&describe(name, &planned))?;
+        print(&describe(&volume, &planned, false))?;
         volumes.push(volume);
     }
     let cluster = state.cluster()?.context("the label names no cluster")?.id;
@@ -189,10 +223,37 @@ async fn make_plan(
              kit brings it back\n"
         ))?;
     }
-    for (id, error) in clients.failed() {
-        print(&format!("backend {id} was not read: {error}\n"))?;
-    }
-    Ok((plan, history))
+    unread.update(backends, clients)?;
+    let is_read_here = |backend| {
+        directories.iter().any(|found| found.is(backend)) && clients.client(backend.id).is_err()
+    };
+    Ok(FinishedPlan {
+        plan,
+        without_agents: backends.iter().any(is_read_here),
+        history,
+        unread,
+    })
+}
+
+/// Warns if the given disks have changes of a volume that were not pushed. The agents delete them after the recovery.
+fn tail_note(
+    volume: &Volume,
+    planned: &VolumePlan,
+    directories: &[FoundBackend],
+    kits: &[RecoveryKit],
+) -> Option<String> {
+    let RecordSource::Journals { changed_ms, .. } = planned.source else {
+        return None;
+    };
+    let files: Vec<_> = directories.iter().map(FoundBackend::files).collect();
+    let tail_ms = newest_tail_ms(&files, newest_kit(kits, volume.id)?)?;
+    (tail_ms / 1_000 > changed_ms / 1_000).then(|| {
+        format!(
+            "the disks also have changes up to {} that were not pushed. Only the writer's state directory brings them \
+             back; if that is lost, get them with `qsfs extract` before an agent reaches the new node",
+            format_utc(tail_ms)
+        )
+    })
 }
 
 /// Runs both steps of the scan, each with a progress bar.
@@ -218,9 +279,16 @@ async fn find_stripes(
         .await?)
 }
 
-fn describe(name: &VolumeName, plan: &VolumePlan) -> String {
+/// `may_be_hidden` says that backends which were not read may have more of the volume.
+fn describe(volume: &Volume, plan: &VolumePlan, may_be_hidden: bool) -> String {
+    let name = &volume.name;
     let records = plan.records;
     let mut text = match plan.source {
+        RecordSource::Journals { .. }
+            if records == 0 && (may_be_hidden || !plan.missing.is_empty()) =>
+        {
+            format!("volume {name}: the backends that were read are not enough to see its files\n")
+        }
         RecordSource::Backup => {
             format!(
                 "volume {name}: no current kit was given, so it has the {records} records of the last backup\n"

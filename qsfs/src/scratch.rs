@@ -1,5 +1,7 @@
 //! Opens a volume from its recovery kit in a temporary directory, apart from every mount.
 
+use crate::disks::GivenDisks;
+use crate::disks::find::check_outside;
 use crate::{mount, shutdown_signals, volume_access};
 use anyhow::Context as _;
 use clap::Args;
@@ -19,7 +21,7 @@ use std::path::{Path, PathBuf};
 use tempfile::TempDir;
 
 /// Name of the directory at which a drill mounts the volume.
-const MOUNT_POINT: &str = "mnt";
+pub(crate) const MOUNT_POINT: &str = "mnt";
 
 #[derive(Debug, Args)]
 pub(crate) struct KitArguments {
@@ -27,16 +29,60 @@ pub(crate) struct KitArguments {
     pub(crate) volume: VolumeName,
     /// Recovery kit [default: that of a mount or a volume created on this machine]
     #[arg(long, value_name = "FILE")]
-    kit: Option<PathBuf>,
+    pub(crate) kit: Option<PathBuf>,
     /// Check a retained state instead of the present: a time, or a number from `qsfs history`
     #[arg(long, value_name = "STATE")]
-    state: Option<StateName>,
+    pub(crate) state: Option<StateName>,
 }
 
 /// A mount of the volume on this machine.
 pub(crate) struct LiveMount {
     pub(crate) client: Client,
     pub(crate) report: Report,
+}
+
+impl LiveMount {
+    pub(crate) async fn find(
+        volume: &VolumeName,
+        cluster: Option<&Path>,
+    ) -> anyhow::Result<Option<Self>> {
+        let mount = volume_access::mount_of(Path::new(volume.as_str()), cluster);
+        let Some(client) = mount.await? else {
+            return Ok(None);
+        };
+        let report = client.call(requests::Report).await.ok();
+        Ok(report.map(|report| Self { client, report }))
+    }
+}
+
+/// A private directory that is removed when this value is dropped, or else by the next command that makes one.
+pub(crate) struct TemporaryDir {
+    dir: TempDir,
+    _in_use: File,
+}
+
+impl TemporaryDir {
+    /// Creates it in the subdirectory `scratch` of a state directory.
+    fn new(state_dir: &Path) -> anyhow::Result<Self> {
+        let parent = state_dir.join("scratch");
+        let (dir, _in_use) = private_dir(&parent)
+            .with_context(|| format!("creating a directory in {}", parent.display()))?;
+        Ok(Self { dir, _in_use })
+    }
+
+    /// Creates one for the index and the names of a volume that is read from disks.
+    pub(crate) fn for_disks(state_dir: Option<&Path>, disks: &GivenDisks) -> anyhow::Result<Self> {
+        let state_dir = match state_dir {
+            Some(dir) => dir.to_owned(),
+            None => connection::state_dir(&disks.kit.context())?,
+        };
+        check_outside(&state_dir, &disks.backends)?;
+        Self::new(&state_dir)
+    }
+
+    pub(crate) fn path(&self) -> &Path {
+        self.dir.path()
+    }
 }
 
 /// All that is needed to open a volume in a temporary directory. The directory is removed when this value is dropped.
@@ -47,8 +93,7 @@ pub(crate) struct ScratchVolume {
     pub(crate) kit: PathBuf,
     /// `None` for a retained state too, which cannot be compared with the present.
     pub(crate) live: Option<LiveMount>,
-    pub(crate) dir: TempDir,
-    _in_use: File,
+    pub(crate) dir: TemporaryDir,
 }
 
 impl ScratchVolume {
@@ -70,12 +115,7 @@ impl ScratchVolume {
         cluster: Option<&Path>,
     ) -> anyhow::Result<Self> {
         let name = arguments.volume.as_str();
-        let mut live = None;
-        if let Some(client) = volume_access::mount_of(Path::new(name), cluster).await?
-            && let Ok(report) = client.call(requests::Report).await
-        {
-            live = Some(LiveMount { client, report });
-        }
+        let mut live = LiveMount::find(&arguments.volume, cluster).await?;
         let kit = arguments
             .kit
             .clone()
@@ -106,9 +146,7 @@ impl ScratchVolume {
                 "this machine has no key of volume {name}; give its recovery kit with --kit FILE"
             )
         })?;
-        let parent = connection::state_dir(&context)?.join("scratch");
-        let (dir, _in_use) = private_dir(&parent)
-            .with_context(|| format!("creating a directory in {}", parent.display()))?;
+        let dir = TemporaryDir::new(&connection::state_dir(&context)?)?;
         if let Some(state) = arguments.state {
             let client = context.client(ClientId::random(&mut os_rng()))?;
             let volume = client.volume(&arguments.volume).await?;
@@ -123,7 +161,6 @@ impl ScratchVolume {
             kit,
             live,
             dir,
-            _in_use,
         })
     }
 }

@@ -42,7 +42,15 @@ pub(crate) async fn run(arguments: &UmountArguments) -> anyhow::Result<()> {
              mount the volume again to push it",
             arguments.dir.display()
         ),
-        Err(error) => return Err(error.into()),
+        // A mount from disks has no control socket, and nothing to push.
+        Err(error) => {
+            let mounted = MountedVolume::find(&arguments.dir);
+            let is_read_only =
+                |mounted: &MountedVolume| mounted.options().contains(&"ro".to_owned());
+            let mounted = mounted.filter(is_read_only).ok_or(error)?;
+            check_not_in_use(mounted.path())?;
+            return Ok(mounted.unmount(false)?);
+        }
     };
     let mounted = MountedVolume::find(&found.root)
         .with_context(|| format!("{} is not mounted any more", found.root.display()))?;

@@ -34,7 +34,9 @@ const GROUPS: [(&str, &[&str]); 7] = [
     ),
     (
         "Checks and recovery",
-        &["fsck", "drill", "history", "heal", "scrub", "recover"],
+        &[
+            "fsck", "drill", "history", "heal", "scrub", "extract", "recover",
+        ],
     ),
     ("Keys and certificates", &["key", "certificate"]),
     (

@@ -6,8 +6,8 @@ use anyhow::{Context as _, bail};
 use qsfs_admin::program;
 use qsfs_fuse_client::fuse::MountedVolume;
 use qsfs_volume::kit::RecoveryKit;
-use std::path::PathBuf;
-use std::process::{Child, Stdio};
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
 use tokio::task::spawn_blocking;
 
 /// A read-only mount, which is killed and unmounted when this value is dropped.
@@ -20,32 +20,56 @@ impl KitMount {
     /// Starts the mount, and waits until it serves requests.
     pub(super) async fn start(scratch: &ScratchVolume) -> anyhow::Result<Self> {
         let options = &scratch.options;
-        // The child gets an empty home, so that neither this machine's cluster file nor its saved addresses can help.
         let home = scratch.dir.path();
         let cluster_file = home.join("cluster.toml");
         RecoveryKit::load(&scratch.kit)?
             .context()
             .save(&cluster_file)?;
-        let mountpoint = scratch.mountpoint();
-        std::fs::create_dir(&mountpoint)?;
-        let process = program::command()?
+        let mut command = Self::command(home)?;
+        command.arg("--cluster").arg(cluster_file);
+        command.arg(scratch.source());
+        command.args(options.retained_state.map(|_| "-oretained"));
+        Self::spawn(
+            command,
+            &scratch.mountpoint(),
+            &scratch.kit,
+            &options.state_dir,
+        )
+        .await
+    }
+
+    /// Returns the command of a mount, without its source. It gets an empty home, so that neither this machine's
+    /// cluster file nor its saved addresses can help.
+    pub(super) fn command(home: &Path) -> std::io::Result<Command> {
+        let mut command = program::command()?;
+        command
             .env_clear()
             .envs(std::env::var_os("PATH").map(|path| ("PATH", path)))
             .env("HOME", home)
-            .arg("--cluster")
-            .arg(cluster_file)
             .args(["mount", "--foreground", "--report-start", "--metrics=off"])
-            .args(["-o", "ro,nosuid,nodev", &scratch.source()])
-            .args(options.retained_state.map(|_| "-oretained"))
-            .arg(&mountpoint)
+            .args(["-o", "ro,nosuid,nodev"]);
+        Ok(command)
+    }
+
+    /// Runs a command that has got its source, and waits until the mount serves requests.
+    pub(super) async fn spawn(
+        mut command: Command,
+        mountpoint: &Path,
+        kit: &Path,
+        state_dir: &Path,
+    ) -> anyhow::Result<Self> {
+        std::fs::create_dir(mountpoint)?;
+        let process = command
+            .arg(mountpoint)
             .arg("--kit")
-            .arg(&scratch.kit)
+            .arg(kit)
             .arg("--state-dir")
-            .arg(&options.state_dir)
+            .arg(state_dir)
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
             .stderr(Stdio::null())
             .spawn()?;
+        let mountpoint = mountpoint.to_owned();
         let mut mount = Self {
             process,
             mountpoint,

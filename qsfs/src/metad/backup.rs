@@ -2,7 +2,8 @@
 //! disaster.
 
 use crate::output::{TextTable, print};
-use crate::recover::source::{LabelKeys, fetch_backup};
+use crate::recover::directories;
+use crate::recover::source::{LabelKeys, Sources, fetch_backup};
 use crate::units;
 use clap::{Args, Subcommand};
 use qsfs_admin::cluster_file::ADMIN;
@@ -56,9 +57,10 @@ pub(crate) struct RestoreArguments {
     /// Backup to restore; the key of the certificate authority is read from FILE.ca-key.pem
     #[arg(required_unless_present = "from_backends")]
     file: Option<PathBuf>,
-    /// Restore the newest backup on the backends, found through HOST:PORT of any agent or the directory of any backend
+    /// Restore the newest backup on the backends, found through HOST:PORT of any agent or the directory of any backend;
+    /// repeat this for each disk whose agent does not run
     #[arg(long, value_name = "SOURCE", conflicts_with = "file")]
-    from_backends: Option<String>,
+    from_backends: Vec<String>,
     #[command(flatten)]
     keys: LabelKeys,
     #[command(flatten)]
@@ -130,16 +132,20 @@ async fn restore(arguments: RestoreArguments, cluster: Option<&Path>) -> anyhow:
     let scratch = tempfile::Builder::new()
         .permissions(PermissionsExt::from_mode(0o700))
         .tempdir();
-    let _kept_until_the_end = match &arguments.from_backends {
-        Some(source) => {
-            let label = arguments.keys.open(source, cluster).await?;
+    let _kept_until_the_end = match &arguments.from_backends[..] {
+        given @ [_, ..] => {
+            let sources = Sources::find(given)?;
+            let label = arguments.keys.open(&sources, cluster).await?;
             let scratch = scratch?;
             file = scratch.path().join("backup");
-            fetch_backup(&label, &label.clients(&label.backends()?)?, &file).await?;
+            let index = scratch.path().join("index");
+            let backends = label.backends()?;
+            let clients = directories::clients(&label, &backends, &sources.directories, &index);
+            fetch_backup(&label, &clients.await?, &file).await?;
             warn_of_new_address(&label, &arguments.node)?;
             Some(scratch)
         }
-        None => {
+        [] => {
             arguments
                 .keys
                 .check_authority(&backup::setup_of(&file)?, cluster)

@@ -1,5 +1,7 @@
 //! Finds and opens the label of the cluster, and fetches the newest stored backup.
 
+use crate::disks::find::{self, FoundBackend};
+use crate::disks::label::open_with_kits;
 use anyhow::{Context as _, bail};
 use clap::Args;
 use qsfs_admin::CommandError;
@@ -15,6 +17,8 @@ use qsfs_shards::{ShardClients, agent_client};
 use qsfs_volume::kit::RecoveryKit;
 use std::fs;
 use std::path::{Path, PathBuf};
+
+const WITHOUT_LABEL: &str = "`qsfs extract` gets the files from the disks without a label";
 
 /// The options that give the keys for the label, and say what becomes of the key of the authority.
 #[derive(Debug, Args)]
@@ -61,29 +65,30 @@ impl LabelKeys {
         }
     }
 
-    /// Opens the label at `source`, asks the agents that it lists for their labels, and returns the newest label.
+    /// Opens the labels at the sources, asks the agents that the newest one lists for their labels, and returns the
+    /// newest label.
     pub(crate) async fn open(
         &self,
-        source: &str,
+        sources: &Sources,
         cluster: Option<&Path>,
     ) -> anyhow::Result<ClusterLabel> {
         let kits = self.kits()?;
-        let sealed = read_label(source.trim(), cluster).await?;
-        let salt = ClusterLabel::salt_of(&sealed);
-        let mut keys: Vec<_> = kits
-            .iter()
-            .flat_map(|kit| kit.key.generations())
-            .map(|key| key_of(&key.salted_label_secret(salt)))
-            .collect();
+        let mut authority_key = None;
         if let Some(path) = &self.authority_key {
-            keys.push(key_of(&qsfs_proto::text::decode(
-                &fs::read(path).with_context(|| format!("reading {}", path.display()))?,
-            )));
+            let pem = fs::read(path).with_context(|| format!("reading {}", path.display()))?;
+            authority_key = Some(key_of(&qsfs_proto::text::decode(&pem)));
         }
-        let Some(mut label) = keys.iter().find_map(|key| ClusterLabel::open(&sealed, key)) else {
+        let open = |sealed: &Vec<u8>| {
+            let with_authority = || ClusterLabel::open(sealed, authority_key.as_ref()?);
+            open_with_kits(sealed, &kits).or_else(with_authority)
+        };
+        let sealed = sources.read_labels(cluster).await?;
+        let labels = sealed.iter().filter_map(open);
+        let Some(mut label) = labels.max_by_key(|label| label.time_ms) else {
             let text = format!(
-                "the label of the cluster at {source} does not open; give the current recovery kit of a volume with \
-                 --kit, or --authority-key. If it is damaged, use another backend"
+                "the label of the cluster at {} does not open; give the current recovery kit of a volume with --kit, \
+                 or --authority-key. If it is damaged, use another backend. {WITHOUT_LABEL}",
+                sources.names.join(", ")
             );
             return Err(CommandError::new(ErrorKind::WrongKey, text).into());
         };
@@ -99,9 +104,57 @@ impl LabelKeys {
     }
 }
 
+/// Where a recovery begins: addresses of agents, copies of the label, and disks.
+pub(crate) struct Sources {
+    names: Vec<String>,
+    /// The backends in the directories among the sources.
+    pub(crate) directories: Vec<FoundBackend>,
+}
+
+impl Sources {
+    pub(crate) fn find(given: &[String]) -> anyhow::Result<Self> {
+        let names: Vec<_> = given.iter().map(|name| name.trim().to_owned()).collect();
+        let mut directories = Vec::new();
+        for path in names.iter().map(Path::new).filter(|path| is_path(path)) {
+            // A disk that is not there must not pass for an empty one, even if another source has the label.
+            if !path.is_file() && !path.join(LABEL_FILE).is_file() {
+                find::add_new(&mut directories, find::in_all(&[path.to_owned()])?);
+            } else if path.is_dir() {
+                find::add_new(&mut directories, find::below(path)?);
+            }
+        }
+        Ok(Self { names, directories })
+    }
+
+    /// Returns the encrypted labels of all sources. Fails only if there is none.
+    async fn read_labels(&self, cluster: Option<&Path>) -> anyhow::Result<Vec<Vec<u8>>> {
+        let on_disk = |found: &FoundBackend| fs::read(found.dir.join(LABEL_FILE)).ok();
+        let mut labels: Vec<_> = self.directories.iter().filter_map(on_disk).collect();
+        let mut first_error = None;
+        for name in &self.names {
+            match read_label(name, cluster).await {
+                Ok(label) => labels.push(label),
+                Err(error) => drop(first_error.get_or_insert(error)),
+            }
+        }
+        match first_error {
+            Some(error) if labels.is_empty() && !self.directories.is_empty() => {
+                bail!("{error:#}. {WITHOUT_LABEL}")
+            }
+            Some(error) if labels.is_empty() => Err(error),
+            _ => Ok(labels),
+        }
+    }
+}
+
+fn is_path(source: &Path) -> bool {
+    let text = source.to_string_lossy();
+    source.exists() || text.contains('/') || !text.contains(':')
+}
+
 async fn read_label(source: &str, cluster: Option<&Path>) -> anyhow::Result<Vec<u8>> {
     let path = Path::new(source);
-    if path.exists() || source.contains('/') || !source.contains(':') {
+    if is_path(path) {
         let file = if path.is_dir() {
             path.join(LABEL_FILE)
         } else {

@@ -1,0 +1,274 @@
+//! Opens a volume from the directories of its backends and its kit, for `qsfs extract` and `qsfs mount --from`.
+//!
+//! ```text
+//! find the backends -> open a label, if there is one -> say which disks are missing -> index -> choose the state
+//! ```
+
+pub(crate) mod find;
+pub(crate) mod label;
+
+use crate::exit::CommandError;
+use crate::output::{TextTable, printable};
+use crate::{daemon, progress, units};
+use find::FoundBackend;
+use qsfs_admin::history::{InvalidTime, StateName};
+use qsfs_metad::label::ClusterLabel;
+use qsfs_proto::ErrorKind;
+use qsfs_proto::api::{Backend, RetainedState};
+use qsfs_proto::clock::format_utc;
+use qsfs_recovery::internal::{
+    DiskError, DiskVolume, LabelFacts, PieceIndex, VolumeDisks, WantedState, escaped,
+};
+use qsfs_volume::kit::RecoveryKit;
+use qsfs_zstor::id::{DatafileId, Epoch, VolumeName};
+use std::path::{Path, PathBuf};
+use std::str::FromStr;
+use tokio::task::block_in_place;
+
+/// The prefix of a state that is named after its newest journal.
+const JOURNAL_PREFIX: &str = "journal-";
+
+/// How a user names an earlier state on the disks.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum DiskState {
+    /// A number or a time, as in a running cluster.
+    Retained(StateName),
+    /// Reaches the states of a history that the volume has left.
+    Journal(DatafileId),
+}
+
+impl FromStr for DiskState {
+    type Err = InvalidTime;
+
+    fn from_str(text: &str) -> Result<Self, InvalidTime> {
+        let lower = text.trim().to_lowercase();
+        match lower.strip_prefix(JOURNAL_PREFIX).map(str::parse) {
+            Some(Ok(id)) => Ok(Self::Journal(DatafileId(id))),
+            _ => text.parse().map(Self::Retained),
+        }
+    }
+}
+
+/// Gives the error its exit code.
+pub(crate) fn failure(error: DiskError) -> anyhow::Error {
+    CommandError::new(error.kind(), error.to_string()).into()
+}
+
+/// A kit and the backends that a user has given.
+pub(crate) struct GivenDisks {
+    pub(crate) kit: RecoveryKit,
+    pub(crate) backends: Vec<FoundBackend>,
+    label: Option<ClusterLabel>,
+    /// The backends that the label lists and that were not given.
+    pub(crate) missing: Vec<Backend>,
+}
+
+impl GivenDisks {
+    pub(crate) fn find(kit: &Path, disks: &[PathBuf]) -> anyhow::Result<Self> {
+        let kit = RecoveryKit::load(kit)?;
+        let backends = find::in_all(disks)?;
+        let label = label::newest(&backends, &kit);
+        let listed = label.as_ref().map(ClusterLabel::backends).transpose()?;
+        let mut missing = listed.unwrap_or_default();
+        missing.retain(|listed| !backends.iter().any(|found| found.is(listed)));
+        Ok(Self {
+            kit,
+            backends,
+            label,
+            missing,
+        })
+    }
+
+    /// Whether the volume has or had this name. It may have been renamed since the kit was written.
+    pub(crate) fn is_named(&self, name: &VolumeName) -> bool {
+        let listed = |label: &ClusterLabel| label.state().kept_volume(self.kit.volume_id).ok()?;
+        let listed = self.label.as_ref().and_then(listed);
+        self.kit.volume == *name || listed.is_some_and(|volume| volume.name == *name)
+    }
+
+    /// Says which disks were given, which are missing, and where these were last.
+    pub(crate) fn overview(&self) -> anyhow::Result<String> {
+        let listed = self.label.as_ref().map(ClusterLabel::backends);
+        let listed = listed.transpose()?.unwrap_or_default();
+        let mut table = TextTable::new(&["BACKEND", "LOCATION", "MACHINE", "DISK"]);
+        for found in &self.backends {
+            let id = listed.iter().find(|listed| found.is(listed));
+            let marker = found.marker.as_ref();
+            let mut dir = escaped(&found.dir);
+            if marker.is_some_and(|marker| marker.cluster != self.kit.cluster) {
+                dir += " (of another cluster than the kit)";
+            }
+            table.row(vec![
+                id.map_or("-".to_owned(), |listed| listed.id.to_string()),
+                marker.map_or("-".to_owned(), |marker| marker.location.to_string()),
+                marker.map_or("-".to_owned(), |marker| marker.node.to_string()),
+                dir,
+            ]);
+        }
+        for backend in &self.missing {
+            let size = units::bytes(backend.capacity_bytes);
+            table.row(vec![
+                backend.id.to_string(),
+                backend.location.to_string(),
+                backend.node.to_string(),
+                format!("MISSING: {size}, last at {}", backend.address.endpoint),
+            ]);
+        }
+        let summary = match (&self.label, self.missing.len()) {
+            (None, _) => {
+                "no disk has a label that this kit opens, so it is unknown whether disks are missing".to_owned()
+            }
+            (Some(_), 0) => format!("all {} disks of the cluster are here", listed.len()),
+            (Some(label), missing) => format!(
+                "{missing} of the {} disks that the cluster had on {} {} missing; the others may be enough",
+                listed.len(),
+                format_utc(label.time_ms),
+                if missing == 1 { "is" } else { "are" }
+            ),
+        };
+        Ok(format!("{}{summary}\n", table.render()))
+    }
+
+    /// Indexes the pieces. `scratch` is an empty private directory, which must outlive the result.
+    pub(crate) fn open(self, scratch: &Path) -> anyhow::Result<OpenDisks> {
+        // Each file of a tail stays open.
+        daemon::raise_open_file_limit(0);
+        let files: Vec<_> = self.backends.iter().map(FoundBackend::files).collect();
+        let bar = progress::items("finding pieces", 0);
+        let expect = |files| bar.inc_length(files);
+        let disks = block_in_place(|| {
+            VolumeDisks::open(&files, &self.kit, scratch, &expect, &|| bar.inc(1))
+        });
+        bar.finish_and_clear();
+        let facts = self.label.as_ref();
+        let facts = facts.map(|label| label::facts(label, self.kit.volume_id));
+        Ok(OpenDisks {
+            disks: disks.map_err(failure)?,
+            facts: facts.transpose()?.unwrap_or_default(),
+            given: self,
+            scratch: scratch.to_owned(),
+        })
+    }
+}
+
+/// The given disks, with the index of their pieces.
+pub(crate) struct OpenDisks {
+    pub(crate) given: GivenDisks,
+    disks: VolumeDisks,
+    facts: LabelFacts,
+    scratch: PathBuf,
+}
+
+impl OpenDisks {
+    pub(crate) fn index(&self) -> &PieceIndex {
+        &self.disks.index
+    }
+
+    /// Returns the retained states that the label and the stored backup list, the oldest first.
+    pub(crate) async fn retained_states(&self) -> anyhow::Result<Vec<RetainedState>> {
+        let Some(label) = &self.given.label else {
+            return Ok(Vec::new());
+        };
+        let clients = self.disks.index.clients();
+        label::retained_states(label, self.given.kit.volume_id, &clients, &self.scratch).await
+    }
+
+    async fn resolve(&self, state: DiskState) -> anyhow::Result<WantedState> {
+        let name = match state {
+            DiskState::Journal(id) => return Ok(WantedState::Journal(id, Epoch(u64::MAX))),
+            DiskState::Retained(name) => name,
+        };
+        let states = self.retained_states().await?;
+        let label_ms = self.given.label.as_ref().map_or(0, |label| label.time_ms);
+        let listed = states.iter().rfind(|state| match name {
+            StateName::Number(number) => state.number == number,
+            // The cluster's times come first, because a writer can lie. But the label knows no later state.
+            StateName::Time(time_ms) => {
+                time_ms / 1_000 < label_ms / 1_000 && state.time_ms / 1_000 <= time_ms / 1_000
+            }
+        });
+        match (listed, name) {
+            (Some(state), _) => Ok(WantedState::Journal(state.head.datafile, state.epoch)),
+            (None, StateName::Time(time_ms)) => Ok(WantedState::Time(time_ms)),
+            (None, StateName::Number(number)) => {
+                let text = format!(
+                    "these disks do not say which state has the number {number}; give its time instead, such as \
+                     2026-12-20T14:00, or choose a state from `qsfs extract --list`"
+                );
+                Err(CommandError::new(ErrorKind::NotFound, text).into())
+            }
+        }
+    }
+
+    /// Opens the newest state, or an earlier one. A state that was opened before must have been dropped.
+    pub(crate) async fn open_state(
+        &self,
+        state: Option<DiskState>,
+        hide_snapshots: bool,
+    ) -> anyhow::Result<DiskVolume> {
+        let wanted = match state {
+            Some(state) => self.resolve(state).await?,
+            None => WantedState::Newest,
+        };
+        let spinner = progress::spinner("reading the names of the files");
+        let opened = self.disks.open_state(wanted, &self.facts, hide_snapshots);
+        let opened = Box::pin(opened).await;
+        spinner.finish_and_clear();
+        opened.map_err(failure)
+    }
+
+    /// Says which state was found, and what the user must know about it.
+    pub(crate) fn describe(&self, volume: &DiskVolume) -> String {
+        let mut text = format!(
+            "volume {} as it was on {}",
+            self.given.kit.volume,
+            format_utc(volume.changed_ms)
+        );
+        if volume.tail_operations > 0 {
+            let count = volume.tail_operations;
+            text += &format!(", with {count} changes that were not pushed yet");
+        }
+        text.push('\n');
+        for remark in &volume.remarks {
+            let kind = if remark.is_loss() { "WARNING" } else { "note" };
+            text += &format!("{kind}: {}\n", printable(&remark.to_string()));
+        }
+        text
+    }
+}
+
+/// Describes what could not be read of each disk, one line for each.
+pub(crate) fn describe_damage(index: &PieceIndex) -> String {
+    let mut text = String::new();
+    for disk in index.damage() {
+        let mut faults = Vec::new();
+        if disk.damaged_pieces > 0 {
+            faults.push(format!("{} damaged pieces", disk.damaged_pieces));
+        }
+        if disk.unreadable_files > 0 {
+            faults.push(format!("{} unreadable files", disk.unreadable_files));
+        }
+        faults.extend(disk.is_silent.then(|| "stopped answering".to_owned()));
+        let dir = escaped(&disk.dir);
+        text += &format!("note: {dir} has {}\n", faults.join(", and has "));
+    }
+    text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_state_is_a_number_a_time_or_a_journal() {
+        let parse = |text: &str| text.parse::<DiskState>().ok();
+        let retained = |name| Some(DiskState::Retained(name));
+        assert_eq!(
+            parse(" Journal-12"),
+            Some(DiskState::Journal(DatafileId(12)))
+        );
+        assert_eq!(parse("12"), retained(StateName::Number(12)));
+        assert_eq!(parse("1970-01-01T00:01"), retained(StateName::Time(60_000)));
+        assert_eq!(parse("journal-"), None);
+    }
+}

@@ -1,0 +1,258 @@
+//! `qsfs extract`: copies files from the disks of a cluster to an ordinary directory, with nothing but the recovery kit.
+
+mod list;
+
+use crate::disks::find::{FoundBackend, check_outside};
+use crate::disks::{DiskState, GivenDisks, OpenDisks, describe_damage, failure};
+use crate::exit::CommandError;
+use crate::output::{print, print_json};
+use crate::{progress, units};
+use clap::Args;
+use qsfs_proto::ErrorKind;
+use qsfs_recovery::internal::{
+    DiskError, DiskVolume, ExtractDir, ExtractProgress, ExtractReport, StateRemark, UnusableMeta,
+    escaped, extract,
+};
+use serde_json::{Value, json};
+use std::io::Write as _;
+use std::path::{Path, PathBuf};
+use tokio::runtime::Handle;
+use tokio::task::spawn_blocking;
+
+/// The number of problems that are printed. The list in the target has all.
+const PRINTED_PROBLEMS_MAX: usize = 20;
+
+#[derive(Debug, Args)]
+#[command(
+    after_help = "Example:\n  qsfs extract --kit photos.kit --from /mnt/disk1 --from /mnt/disk2 --to restored"
+)]
+pub(crate) struct ExtractArguments {
+    /// Recovery kit of the volume; a paper kit will do
+    #[arg(long, value_name = "FILE")]
+    kit: PathBuf,
+    /// Directory of a backend, or the place where its disk is mounted; repeat this for each disk
+    #[arg(long, value_name = "DISK", required = true)]
+    from: Vec<PathBuf>,
+    /// Directory that gets the files; an interrupted extraction continues there
+    #[arg(long, value_name = "DIR", required_unless_present = "list")]
+    to: Option<PathBuf>,
+    /// Only list the files in each PATH, the snapshots and the retained states
+    #[arg(long, conflicts_with = "to")]
+    list: bool,
+    /// Take an earlier state instead of the newest one: a time (UTC), or a name from --list
+    #[arg(long, value_name = "STATE")]
+    state: Option<DiskState>,
+    /// Print JSON
+    #[arg(long)]
+    json: bool,
+    /// Files or directories, from the root of the volume; .snapshots/NAME is a snapshot [default: all files]
+    #[arg(value_name = "PATH")]
+    paths: Vec<PathBuf>,
+}
+
+impl ExtractArguments {
+    /// Prints what people read on the way. Programs get only the JSON on standard output.
+    fn say(&self, text: &str) -> anyhow::Result<()> {
+        if self.json {
+            // Standard error may be closed; the command continues.
+            let _ = std::io::stderr().write_all(text.as_bytes());
+            return Ok(());
+        }
+        print(text)
+    }
+
+    /// Catches `--from /mnt/disk*`, of which the shell makes one disk and further paths.
+    fn check_paths(&self) -> Result<(), CommandError> {
+        let is_backend =
+            |path: &&PathBuf| path.is_absolute() && matches!(FoundBackend::at(path), Ok(Some(_)));
+        let Some(path) = self.paths.iter().find(is_backend) else {
+            return Ok(());
+        };
+        let text = format!(
+            "{0} is a disk, not a path in the volume; each disk needs its own option, as in --from {0}",
+            path.display()
+        );
+        Err(CommandError::new(ErrorKind::Usage, text))
+    }
+}
+
+pub(crate) async fn run(arguments: ExtractArguments) -> anyhow::Result<()> {
+    arguments.check_paths()?;
+    let given = GivenDisks::find(&arguments.kit, &arguments.from)?;
+    arguments.say(&given.overview()?)?;
+    let Some(target) = &arguments.to else {
+        return list::run(&arguments, given).await;
+    };
+    check_outside(target, &given.backends)?;
+    let dir = ExtractDir::open(target).map_err(failure)?;
+    let disks = given.open(&dir.scratch())?;
+    let volume = disks.open_state(arguments.state, false).await?;
+    arguments.say(&disks.describe(&volume))?;
+    let state = state_json(&disks, &volume);
+    let loss = volume.remarks.iter().find(|one| one.is_loss()).cloned();
+    let paths = arguments.paths.clone();
+    let (report, damage) = spawn_blocking(move || copy(disks, volume, &paths, dir)).await??;
+    arguments.say(&damage)?;
+    arguments.say(&summary(&report, target))?;
+    if arguments.json {
+        print_json("extraction", &report_json(state, &report))?;
+    }
+    Ok(verdict(&report, loss.as_ref())?)
+}
+
+/// Returns the report, and a description of the damage on the disks.
+fn copy(
+    disks: OpenDisks,
+    volume: DiskVolume,
+    paths: &[PathBuf],
+    dir: ExtractDir,
+) -> anyhow::Result<(ExtractReport, String)> {
+    let mut names = volume.filesystem.namespace().inodes();
+    if !paths.is_empty() {
+        names = 0;
+    }
+    let planning = progress::items("listing files", names);
+    let copying = progress::bytes("copying");
+    let show = |step| match step {
+        ExtractProgress::Planned(names) => planning.inc(names),
+        ExtractProgress::CopyBegins(bytes) => {
+            planning.finish_and_clear();
+            copying.set_length(bytes);
+            copying.reset();
+        }
+        ExtractProgress::Copied(bytes) => copying.inc(bytes),
+    };
+    let copied = extract(volume, paths, &dir, &Handle::current(), &show);
+    planning.finish_and_clear();
+    copying.finish_and_clear();
+    let damage = describe_damage(disks.index());
+    // The index is in the work directory, which is removed next.
+    drop(disks);
+    match copied.and_then(|copied| copied.end(dir)) {
+        Ok(report) => Ok((report, damage)),
+        Err(error @ (DiskError::Io { .. } | DiskError::Scratch(_))) => Err(anyhow::anyhow!(
+            "{error}. When that is solved, the same command continues the extraction"
+        )),
+        Err(error) => Err(failure(error)),
+    }
+}
+
+fn summary(report: &ExtractReport, target: &Path) -> String {
+    let mut text = String::new();
+    for problem in report.problems.iter().take(PRINTED_PROBLEMS_MAX) {
+        text += &format!("{problem}\n");
+    }
+    if let more @ 1.. = report
+        .problem_count
+        .saturating_sub(PRINTED_PROBLEMS_MAX as u64)
+    {
+        text += &format!("and {more} more\n");
+    }
+    text += &format!(
+        "extracted {} files ({}) and {} directories to {}",
+        report.written,
+        units::bytes(report.bytes),
+        report.directories,
+        escaped(target)
+    );
+    if report.known > 0 {
+        text += &format!("; {} more files were there already", report.known);
+    }
+    text.push('\n');
+    if report.without_owner > 0 {
+        text += &format!(
+            "note: {} files and directories did not keep their owner, which needs root and a filesystem with owners\n",
+            report.without_owner
+        );
+    }
+    if report.without_attributes > 0 {
+        text += &format!(
+            "note: {} files and directories lack attributes that only root may set, or that this filesystem does not \
+             have\n",
+            report.without_attributes
+        );
+    }
+    text
+}
+
+/// Fails unless the target has all that was asked for.
+fn verdict(report: &ExtractReport, loss: Option<&StateRemark>) -> Result<(), CommandError> {
+    let Some(list) = &report.list else {
+        return Ok(());
+    };
+    let list = escaped(list);
+    let more_disks = "If you have more disks, run the command again with all of them";
+    let lacks_key = matches!(
+        loss,
+        Some(StateRemark::NewerJournals {
+            reason: UnusableMeta::OtherKey,
+            ..
+        })
+    );
+    let (kind, text) = if lacks_key {
+        let text = "the files are of an earlier state, because the key was rotated after this kit was made. Run the \
+                    command again with the newest kit, and with a new directory for --to";
+        (ErrorKind::WrongKey, text.to_owned())
+    } else if report.incomplete > 0 {
+        let text = format!(
+            "{} files are incomplete; {list} lists them. What is left of each has a name that ends in \
+             .qsfs-incomplete. {more_disks}. A snapshot or an earlier state may have these files too",
+            report.incomplete
+        );
+        (ErrorKind::DataUnavailable, text)
+    } else if loss.is_some() {
+        let text = format!(
+            "the files are of an earlier state, because later changes cannot be read; {list} says why. {more_disks}, \
+             and with a new directory for --to"
+        );
+        (ErrorKind::DataUnavailable, text)
+    } else {
+        let count = report.problem_count;
+        let text = format!("{count} files are not as they are in the volume; {list} lists them");
+        (ErrorKind::FindingsRemain, text)
+    };
+    Err(CommandError::new(kind, text))
+}
+
+/// Describes the disks and the state for programs.
+fn state_json(disks: &OpenDisks, volume: &DiskVolume) -> Value {
+    let missing = disks.given.missing.iter().map(|backend| {
+        json!({
+            "id": backend.id,
+            "location": backend.location,
+            "node": backend.node,
+            "address": backend.address.endpoint,
+        })
+    });
+    let remarks = volume.remarks.iter();
+    let remarks = remarks.map(|one| json!({ "text": one.to_string(), "is_loss": one.is_loss() }));
+    json!({
+        "volume": disks.given.kit.volume,
+        "missing_backends": missing.collect::<Vec<_>>(),
+        "changed_ms": volume.changed_ms,
+        "journal": volume.head.0,
+        "tail_operations": volume.tail_operations,
+        "remarks": remarks.collect::<Vec<_>>(),
+    })
+}
+
+fn report_json(mut shown: Value, report: &ExtractReport) -> Value {
+    let problems = report.problems.iter().map(
+        |problem| json!({ "path": escaped(&problem.path), "text": problem.fault.to_string() }),
+    );
+    shown["problems"] = problems.collect();
+    shown["list"] = report.list.as_deref().map(escaped).into();
+    for (name, count) in [
+        ("files", report.written),
+        ("bytes", report.bytes),
+        ("known_files", report.known),
+        ("directories", report.directories),
+        ("incomplete_files", report.incomplete),
+        ("problem_count", report.problem_count),
+        ("without_owner", report.without_owner),
+        ("without_attributes", report.without_attributes),
+    ] {
+        shown[name] = count.into();
+    }
+    shown
+}

@@ -1,0 +1,104 @@
+//! `qsfs extract --list`: shows what can be extracted, for a machine that cannot mount the disks.
+
+use super::{ExtractArguments, state_json};
+use crate::disks::{GivenDisks, failure};
+use crate::output::{TextTable, print, print_json};
+use crate::scratch::TemporaryDir;
+use crate::units;
+use qsfs_fs::namespace::{Attributes, Time};
+use qsfs_proto::clock::format_rfc3339;
+use qsfs_recovery::internal::{escaped, list_path};
+use serde::Serialize;
+use serde_json::json;
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt as _;
+use std::path::{Path, PathBuf};
+
+/// A file, a snapshot or a retained state.
+#[derive(Serialize)]
+struct ListedItem {
+    /// What to give as PATH, or with `--state`.
+    name: String,
+    time_ms: u64,
+    /// `None` for all but regular files.
+    bytes: Option<u64>,
+}
+
+fn time_ms(time: Time) -> u64 {
+    u64::try_from(time.seconds).map_or(0, |seconds| seconds.saturating_mul(1_000))
+}
+
+fn item_of(path: &Path, file: &Attributes) -> ListedItem {
+    let slash = if file.kind() == libc::S_IFDIR {
+        "/"
+    } else {
+        ""
+    };
+    ListedItem {
+        name: escaped(path) + slash,
+        time_ms: time_ms(file.mtime),
+        bytes: (file.kind() == libc::S_IFREG).then_some(file.size),
+    }
+}
+
+fn print_items(heading: &str, items: &[ListedItem]) -> anyhow::Result<()> {
+    let has_sizes = items.iter().any(|item| item.bytes.is_some());
+    let mut table = TextTable::new(&[heading, "TIME", if has_sizes { "SIZE" } else { "" }]);
+    for item in items {
+        let size = item.bytes.map(units::bytes).unwrap_or_default();
+        table.row(vec![item.name.clone(), format_rfc3339(item.time_ms), size]);
+    }
+    match items.is_empty() {
+        true => Ok(()),
+        false => print(&format!("\n{}", table.render())),
+    }
+}
+
+pub(super) async fn run(arguments: &ExtractArguments, given: GivenDisks) -> anyhow::Result<()> {
+    let scratch = TemporaryDir::for_disks(None, &given)?;
+    let disks = given.open(scratch.path())?;
+    let volume = disks.open_state(arguments.state, false).await?;
+    arguments.say(&disks.describe(&volume))?;
+    let filesystem = &volume.filesystem;
+    let mut files = Vec::new();
+    let root = [PathBuf::new()];
+    let paths = Some(&arguments.paths[..]).filter(|paths| !paths.is_empty());
+    for path in paths.unwrap_or(&root) {
+        let listed = list_path(filesystem, path, &mut |path, file| {
+            files.push(item_of(path, file));
+        });
+        listed.map_err(failure)?;
+    }
+    files.sort_by(|one, other| one.name.cmp(&other.name));
+    let mut snapshots = Vec::new();
+    let mut states = Vec::new();
+    if paths.is_none() {
+        let dir = PathBuf::from(OsStr::from_bytes(&filesystem.snapshot_directory()?));
+        snapshots.extend(filesystem.snapshots()?.iter().map(|snapshot| ListedItem {
+            name: escaped(&dir.join(OsStr::from_bytes(&snapshot.name))),
+            time_ms: time_ms(snapshot.created),
+            bytes: None,
+        }));
+        states.extend(
+            disks
+                .retained_states()
+                .await?
+                .iter()
+                .map(|state| ListedItem {
+                    name: state.number.to_string(),
+                    time_ms: state.time_ms,
+                    bytes: None,
+                }),
+        );
+    }
+    if arguments.json {
+        let mut shown = state_json(&disks, &volume);
+        shown["files"] = json!(files);
+        shown["snapshots"] = json!(snapshots);
+        shown["states"] = json!(states);
+        return print_json("listing", &shown);
+    }
+    print_items("PATH", &files)?;
+    print_items("SNAPSHOT", &snapshots)?;
+    print_items("STATE", &states)
+}

@@ -1,0 +1,236 @@
+//! `qsfs mount --from DISK`: shows a volume read-only from the directories of its backends, without a cluster.
+
+use super::{MountArguments, parsed_options};
+use crate::daemon::{self, StartReport};
+use crate::disks::{DiskState, GivenDisks, OpenDisks, failure};
+use crate::exit::{self, CommandError};
+use crate::scratch::TemporaryDir;
+use crate::{progress, shutdown_signals};
+use anyhow::Context as _;
+use nix::unistd::{Pid, dup2_stderr, setpgid};
+use qsfs_fuse_client::fuse::{self, FuseOptions, MountFlags, check_mount_point};
+use qsfs_proto::ErrorKind;
+use qsfs_recovery::internal::{DiskVolume, EndangeredFiles, StateRemark, escaped};
+use std::fs::{self, File};
+use std::io::Write as _;
+use std::path::Path;
+use std::process::Stdio;
+use std::sync::Arc;
+use tokio::runtime::Handle;
+use tokio::task::{block_in_place, spawn_blocking};
+
+/// The number of incomplete files that are printed.
+const PRINTED_FILES_MAX: usize = 20;
+
+fn say(text: &str) {
+    // Standard error may be closed; the volume is mounted anyway.
+    let _ = std::io::stderr().write_all(text.as_bytes());
+}
+
+pub(super) async fn run(arguments: &MountArguments, log_level: Option<&str>) -> anyhow::Result<()> {
+    let parsed = parsed_options(arguments);
+    if parsed.read_only == Some(false) || parsed.shared || parsed.remount {
+        let text =
+            "a mount with --from is read-only, so it cannot be combined with rw, shared or remount";
+        return Err(CommandError::new(ErrorKind::Usage, text).into());
+    }
+    let checked = parsed.check_kernel_cache(true);
+    checked.map_err(|error| CommandError::new(ErrorKind::Usage, error.to_string()))?;
+    if !arguments.foreground {
+        return start_in_background(arguments, log_level).await;
+    }
+    let served = serve(arguments).await;
+    if let (Err(error), true) = (&served, arguments.report_start) {
+        StartReport::Failed {
+            code: exit::code_of(error),
+            error: exit::message(error),
+        }
+        .send();
+        // The parent prints the error.
+        detach_from_terminal(Path::new("/dev/null"));
+    }
+    served
+}
+
+/// The child shows its messages and its progress itself, until the volume is mounted.
+async fn start_in_background(
+    arguments: &MountArguments,
+    log_level: Option<&str>,
+) -> anyhow::Result<()> {
+    let mut command = qsfs_admin::program::command()?;
+    if let Some(level) = log_level {
+        command.args(["--log-level", level]);
+    }
+    command.args(["mount", "--foreground", "--report-start"]);
+    let named = [
+        ("--kit", &arguments.kit),
+        ("--state-dir", &arguments.state_dir),
+    ];
+    let named = named
+        .into_iter()
+        .filter_map(|(option, path)| Some((option, path.as_ref()?)));
+    for (option, path) in named.chain(arguments.from.iter().map(|disk| ("--from", disk))) {
+        command.arg(option).arg(std::path::absolute(path)?);
+    }
+    if !arguments.options.is_empty() {
+        command.args(["-o", &arguments.options.join(",")]);
+    }
+    command.args(["--", &arguments.source.to_string()]);
+    command.arg(check_mount_point(&arguments.dir)?.path);
+    daemon::keep_descriptors_from_children();
+    let mut child = command
+        .current_dir("/")
+        .stdin(Stdio::null())
+        .stdout(Stdio::piped())
+        .spawn()
+        .context("starting the mount")?;
+    let output = child.stdout.take().context("its output is piped")?;
+    match spawn_blocking(move || StartReport::receive(output)).await? {
+        StartReport::Ready => Ok(()),
+        StartReport::Failed { code, error } => {
+            child.wait()?;
+            Err(CommandError::new(ErrorKind::from_exit_code(code), error).into())
+        }
+    }
+}
+
+/// Lets the command that has started this process end, with its pipes and its signals.
+fn detach_from_terminal(log: &Path) {
+    let _ = setpgid(Pid::from_raw(0), Pid::from_raw(0));
+    if let Ok(log) = File::options().create(true).append(true).open(log) {
+        let _ = dup2_stderr(log);
+    }
+}
+
+async fn serve(arguments: &MountArguments) -> anyhow::Result<()> {
+    let mount_point = check_mount_point(&arguments.dir)?.path;
+    let kit = arguments.kit.as_deref().context("--from needs --kit")?;
+    let given = GivenDisks::find(kit, &arguments.from)?;
+    let name = &arguments.source.volume;
+    if !given.is_named(name) {
+        let text = format!(
+            "{} is the kit of volume {}, not of {name}",
+            kit.display(),
+            given.kit.volume
+        );
+        return Err(CommandError::new(ErrorKind::WrongKey, text).into());
+    }
+    say(&given.overview()?);
+    let scratch = TemporaryDir::for_disks(arguments.state_dir.as_deref(), &given)?;
+    let disks = given.open(scratch.path())?;
+    let volume = open_source(arguments, &disks).await?;
+    say(&disks.describe(&volume));
+    let spinner = progress::spinner("looking for incomplete files");
+    let endangered = block_in_place(|| volume.endangered_files()).map_err(failure)?;
+    spinner.finish_and_clear();
+    if arguments.require_complete {
+        check_complete(&volume, &endangered)?;
+    }
+    say(&describe_endangered(&endangered, scratch.path())?);
+
+    let parsed = parsed_options(arguments);
+    let options = FuseOptions {
+        mount_point,
+        volume: arguments.source.to_string(),
+        // Nobody can remove or repair a set-id program or a device here.
+        flags: MountFlags {
+            suid: false,
+            dev: false,
+            ..parsed.flags
+        },
+    };
+    let shutdown = shutdown_signals::token()?;
+    let filesystem = Arc::clone(&volume.filesystem);
+    let runtime = Handle::current();
+    let mounting = move || fuse::mount_with(&options, parsed.more_flags, filesystem, runtime);
+    let handle = spawn_blocking(mounting).await??;
+    say(&format!(
+        "{} is mounted read-only at {}\n",
+        arguments.source,
+        arguments.dir.display()
+    ));
+    qsfs_proto::process::notify_ready();
+    if arguments.report_start {
+        detach_from_terminal(&scratch.path().join("mount.log"));
+        StartReport::Ready.send();
+    }
+    shutdown.run_until_cancelled(handle.ended()).await;
+    Ok(block_in_place(|| handle.unmount(true))?)
+}
+
+/// Opens the present, a snapshot or an earlier state. As in a cluster, a snapshot of the given name comes first.
+async fn open_source(arguments: &MountArguments, disks: &OpenDisks) -> anyhow::Result<DiskVolume> {
+    let parsed = parsed_options(arguments);
+    let hide_snapshots = parsed.hide_snapshots || parsed.more_flags.noopen;
+    let Some(name) = &arguments.source.snapshot else {
+        return disks.open_state(None, hide_snapshots).await;
+    };
+    let state = name.parse::<DiskState>();
+    if !parsed.retained {
+        match disks.open_state(None, true).await {
+            Ok(volume)
+                if volume
+                    .filesystem
+                    .namespace()
+                    .show_snapshot(name.as_bytes())? =>
+            {
+                return Ok(volume);
+            }
+            Err(error) if state.is_err() => return Err(error),
+            _ => {}
+        }
+    }
+    let Ok(state) = state else {
+        let text = format!(
+            "the volume has no snapshot or state {name}; `qsfs extract --list` shows which ones there are"
+        );
+        return Err(CommandError::new(ErrorKind::NotFound, text).into());
+    };
+    disks.open_state(Some(state), hide_snapshots).await
+}
+
+/// Fails unless the disks have all of the volume, as far as that shows without reading the files.
+fn check_complete(volume: &DiskVolume, endangered: &EndangeredFiles) -> Result<(), CommandError> {
+    let loss = volume.remarks.iter().find(|remark| remark.is_loss());
+    let text = match (loss.map(StateRemark::to_string), endangered.paths.first()) {
+        (Some(loss), _) => loss,
+        (None, Some(first)) => format!(
+            "the disks have too few pieces of {} files, such as /{}",
+            endangered.count,
+            escaped(first)
+        ),
+        (None, None) if endangered.affects_snapshots => {
+            "the disks have too few pieces of files in snapshots".to_owned()
+        }
+        (None, None) => return Ok(()),
+    };
+    Err(CommandError::new(ErrorKind::DataUnavailable, text))
+}
+
+fn describe_endangered(endangered: &EndangeredFiles, scratch: &Path) -> anyhow::Result<String> {
+    let mut text = String::new();
+    if endangered.count > 0 {
+        text += &format!(
+            "WARNING: the disks lack pieces of {} files. Reading a missing part fails with an I/O error:\n",
+            endangered.count
+        );
+        let lines = endangered.paths.iter().map(|path| escaped(path) + "\n");
+        text.extend(
+            lines
+                .clone()
+                .take(PRINTED_FILES_MAX)
+                .map(|line| format!("  {line}")),
+        );
+        if endangered.paths.len() > PRINTED_FILES_MAX {
+            let list = scratch.join("incomplete-files.txt");
+            let written = fs::write(&list, lines.collect::<String>());
+            written.with_context(|| format!("writing {}", list.display()))?;
+            let count = endangered.paths.len();
+            text += &format!("  and more; {} lists {count} of them\n", list.display());
+        }
+    }
+    if endangered.affects_snapshots {
+        text += "WARNING: the disks lack pieces of earlier versions of files, which only snapshots have\n";
+    }
+    Ok(text)
+}
