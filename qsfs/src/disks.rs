@@ -16,6 +16,7 @@ use qsfs_metad::label::ClusterLabel;
 use qsfs_proto::ErrorKind;
 use qsfs_proto::api::{Backend, RetainedState};
 use qsfs_proto::clock::format_utc;
+use qsfs_proto::units::counted;
 use qsfs_recovery::internal::{
     DiskError, DiskVolume, LabelFacts, PieceIndex, VolumeDisks, WantedState, escaped,
 };
@@ -225,8 +226,8 @@ impl OpenDisks {
             format_utc(volume.changed_ms)
         );
         if volume.tail_operations > 0 {
-            let count = volume.tail_operations;
-            text += &format!(", with {count} changes that were not pushed yet");
+            let changes = counted(volume.tail_operations, "unpushed change");
+            text += &format!(", with {changes}");
         }
         text.push('\n');
         for remark in &volume.remarks {
@@ -243,10 +244,10 @@ pub(crate) fn describe_damage(index: &PieceIndex) -> String {
     for disk in index.damage() {
         let mut faults = Vec::new();
         if disk.damaged_pieces > 0 {
-            faults.push(format!("{} damaged pieces", disk.damaged_pieces));
+            faults.push(counted(disk.damaged_pieces, "damaged piece"));
         }
         if disk.unreadable_files > 0 {
-            faults.push(format!("{} unreadable files", disk.unreadable_files));
+            faults.push(counted(disk.unreadable_files as u64, "unreadable file"));
         }
         faults.extend(disk.is_silent.then(|| "stopped answering".to_owned()));
         let dir = escaped(&disk.dir);

@@ -1,4 +1,4 @@
-//! `qsfs extract`: copies files from the disks of a cluster to an ordinary directory, with nothing but the recovery kit.
+//! `qsfs extract`: copies files from the disks of a cluster to an ordinary directory, with only the recovery kit.
 
 mod list;
 
@@ -9,6 +9,7 @@ use crate::output::{print, print_json};
 use crate::{progress, units};
 use clap::Args;
 use qsfs_proto::ErrorKind;
+use qsfs_proto::units::counted;
 use qsfs_recovery::internal::{
     DiskError, DiskVolume, ExtractDir, ExtractProgress, ExtractReport, StateRemark, UnusableMeta,
     escaped, extract,
@@ -149,14 +150,13 @@ fn summary(report: &ExtractReport, target: &Path) -> String {
         text += &format!("and {more} more\n");
     }
     text += &format!(
-        "extracted {} files ({}) and {} directories to {}",
-        report.written,
+        "extracted {} ({}) to {}",
+        counted(report.written, "file"),
         units::bytes(report.bytes),
-        report.directories,
         escaped(target)
     );
     if report.known > 0 {
-        text += &format!("; {} more files were there already", report.known);
+        text += &format!("; it had {} already", counted(report.known, "more file"));
     }
     text.push('\n');
     if report.without_owner > 0 {
@@ -195,9 +195,9 @@ fn verdict(report: &ExtractReport, loss: Option<&StateRemark>) -> Result<(), Com
         (ErrorKind::WrongKey, text.to_owned())
     } else if report.incomplete > 0 {
         let text = format!(
-            "{} files are incomplete; {list} lists them. What is left of each has a name that ends in \
-             .qsfs-incomplete. {more_disks}. A snapshot or an earlier state may have these files too",
-            report.incomplete
+            "{list} lists {}. What is left of each has a name that ends in .qsfs-incomplete. {more_disks}. A \
+             snapshot or an earlier state may have these files too",
+            counted(report.incomplete, "incomplete file")
         );
         (ErrorKind::DataUnavailable, text)
     } else if loss.is_some() {
@@ -207,8 +207,8 @@ fn verdict(report: &ExtractReport, loss: Option<&StateRemark>) -> Result<(), Com
         );
         (ErrorKind::DataUnavailable, text)
     } else {
-        let count = report.problem_count;
-        let text = format!("{count} files are not as they are in the volume; {list} lists them");
+        let files = counted(report.problem_count, "file");
+        let text = format!("{list} lists {files} that could not be written");
         (ErrorKind::FindingsRemain, text)
     };
     Err(CommandError::new(kind, text))

@@ -10,6 +10,7 @@ use anyhow::Context as _;
 use nix::unistd::{Pid, dup2_stderr, setpgid};
 use qsfs_fuse_client::fuse::{self, FuseOptions, MountFlags, check_mount_point};
 use qsfs_proto::ErrorKind;
+use qsfs_proto::units::counted;
 use qsfs_recovery::internal::{DiskVolume, EndangeredFiles, StateRemark, escaped};
 use std::fs::{self, File};
 use std::io::Write as _;
@@ -195,8 +196,8 @@ fn check_complete(volume: &DiskVolume, endangered: &EndangeredFiles) -> Result<(
     let text = match (loss.map(StateRemark::to_string), endangered.paths.first()) {
         (Some(loss), _) => loss,
         (None, Some(first)) => format!(
-            "the disks have too few pieces of {} files, such as /{}",
-            endangered.count,
+            "the disks have too few pieces of {}, such as /{}",
+            counted(endangered.count, "file"),
             escaped(first)
         ),
         (None, None) if endangered.affects_snapshots => {
@@ -211,8 +212,8 @@ fn describe_endangered(endangered: &EndangeredFiles, scratch: &Path) -> anyhow::
     let mut text = String::new();
     if endangered.count > 0 {
         text += &format!(
-            "WARNING: the disks lack pieces of {} files. Reading a missing part fails with an I/O error:\n",
-            endangered.count
+            "WARNING: the disks lack pieces of {}. Reading a missing part fails with an I/O error:\n",
+            counted(endangered.count, "file")
         );
         let lines = endangered.paths.iter().map(|path| escaped(path) + "\n");
         text.extend(

@@ -63,8 +63,8 @@ impl UnreadBackends {
             .map(|backend| backend.id.to_string())
             .collect();
         format!(
-            "{refusal}, and these backends were not read: {}; {HOW_TO_READ}. Only if their disks are gone for good, add \
-             --apply --accept-loss",
+            "{refusal}, and these backends were not read: {}; {HOW_TO_READ}. Only if their disks are gone for good, \
+             add --apply --accept-loss",
             ids.join(", ")
         )
     }
