@@ -59,6 +59,9 @@ page space
 page warm-and-pin
 page performance 'qsfs bench' 'qsfs bench --size 1MiB'
 page checks /media/usb/ ./
+# The agents of all locations stand in for the disks.
+page disks-and-kit '--from /mnt/disk1 --from /mnt/disk2' '--from dev' 2026-12-20T14:00 "$(date --utc +%FT%T)" \
+  /mnt/photos m/then
 page repairs par loc2 ams loc1
 qsfs --local-admin heal resume
 qsfs --local-admin scrub resume

@@ -17,6 +17,7 @@ mod clocks;
 mod cluster_changes;
 mod credentials;
 mod csi;
+mod disks;
 mod drill;
 mod elections;
 mod emulation;

@@ -1,5 +1,6 @@
 //! All metadata nodes are lost: `recover --from-backends` and `metad restore --from-backends`.
 
+mod directories;
 mod history;
 
 use crate::filled_cluster::assert_has;

@@ -121,8 +121,16 @@ fn tree(top: &Path, dir: &Path, lines: &mut BTreeSet<String>) {
 /// Compares a directory with a listing such as `1bb4389/tree.sha256`.
 #[track_caller]
 pub(crate) fn assert_complete(mount: &Path, listing: &str) {
-    let expected = fs::read_to_string(released(listing)).unwrap();
-    let expected: BTreeSet<String> = expected.lines().map(str::to_owned).collect();
+    assert_listed(
+        mount,
+        fs::read_to_string(released(listing)).unwrap().lines(),
+    );
+}
+
+/// Compares a directory with lines of such a listing.
+#[track_caller]
+pub(crate) fn assert_listed<'a>(mount: &Path, lines: impl Iterator<Item = &'a str>) {
+    let expected: BTreeSet<String> = lines.map(str::to_owned).collect();
     let mut found = BTreeSet::new();
     tree(mount, mount, &mut found);
     let missing: Vec<_> = expected.difference(&found).take(10).collect();
