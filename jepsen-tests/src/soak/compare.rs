@@ -112,7 +112,9 @@ fn same_names<T>(
 
 /// Reads everything in a directory and compares it with the tree. Returns the bytes read.
 pub fn compare(root: &Path, tree: &ExpectedTree) -> Result<u64, Difference> {
-    same_names(root, tree.directories(), &UNMODELLED)?;
+    // A mount does not list its snapshots, but an extraction has them as a directory.
+    let ignored = [&UNMODELLED[..], &[".snapshots"]].concat();
+    same_names(root, tree.directories(), &ignored)?;
     let mut bytes = 0;
     let mut inodes: BTreeMap<FileNumber, u64> = BTreeMap::new();
     for (directory, files) in tree.directories() {

@@ -11,11 +11,13 @@
 //!   other event it is unchanged. There is always a writer again, and it can push.
 //! - Every other mount shows the state of the writer soon. Only where the manual allows it, a mount may instead say
 //!   why it has stopped, and then all that it still returns is of one earlier state.
+//! - In the end, the disks of two locations and the kit give all files and snapshots.
 
 mod admin;
 mod age;
 mod checks;
 mod events;
+mod extraction;
 mod failures;
 mod gateways;
 mod history;
@@ -176,6 +178,7 @@ pub fn run(options: &MixedOptions) -> anyhow::Result<MixedReport> {
     }
     soak.say("the end");
     soak.check_at_the_end()
+        .and_then(|()| soak.check_extraction())
         .with_context(|| format!("seed {seed}, at the end"))?;
     soak.has_passed = true;
     Ok(soak.report)

@@ -201,7 +201,7 @@ impl MixedSoak {
         Ok(())
     }
 
-    fn kill_metads(&mut self) -> anyhow::Result<()> {
+    pub(super) fn kill_metads(&mut self) -> anyhow::Result<()> {
         self.cluster().kill(&METADS);
         for mut node in self.joined.drain(..) {
             node.wait()?;
