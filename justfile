@@ -50,11 +50,11 @@ bench-growth *ARGS:
 bench-records *ARGS:
     cargo bench -p qsfs --bench records -- {{ARGS}}
 
-# Measure `qsfs recover` and `qsfs fsck` on large volumes
+# Measure `qsfs recover` and `qsfs fsck` on large volumes, and `qsfs extract` beside `cp -a`
 bench-recovery *ARGS:
     cargo bench -p qsfs --bench recovery -- {{ARGS}}
 
-# Measure backups, a new mount, fsck and a recovery with 30 million files and a million records; --tenth, drill
+# Measure backups, a new mount, fsck and a recovery with 30 million files and a million records; --tenth, drill, extract
 bench-office *ARGS:
     cargo bench -p qsfs --bench office -- {{ARGS}}
 

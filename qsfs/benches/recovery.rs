@@ -1,5 +1,5 @@
-//! `just bench-recovery [recover] [fsck]`: how the time of `qsfs recover` grows with the records, and that of
-//! `qsfs fsck` with the files.
+//! `just bench-recovery [recover] [fsck] [extract]`: how the time of `qsfs recover` grows with the records, how that of
+//! `qsfs fsck` grows with the files, and how `qsfs extract` compares with `cp -a`.
 
 use anyhow::{Result, ensure};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
@@ -99,13 +99,50 @@ fn fsck() -> Result<()> {
     Ok(())
 }
 
+/// Both commands read from the page cache, and their time includes a sync of the target.
+fn extract(what: &str, make_files: &str) {
+    let mut cluster = start();
+    cluster.shell(&format!("cd expected && {make_files} && cp -a . ../mnt"));
+    cluster.run("umount ~/mnt").ok();
+    let timed = |command: &str| {
+        cluster.shell("rm -rf out && sync -f .");
+        let begun = Instant::now();
+        cluster.shell(&format!("{command} && sync -f out"));
+        let seconds = begun.elapsed().as_secs_f64();
+        cluster.shell("diff -r expected out");
+        seconds
+    };
+    let copy = timed("cp -a --reflink=never expected out");
+    let [all, without_location] = [0, 1].map(|lost| {
+        let disks = cluster.agents[lost..].join(" --from ");
+        let program = env!("CARGO_BIN_EXE_qsfs");
+        timed(&format!(
+            "{program} extract --kit files.kit --from {disks} --to out"
+        ))
+    });
+    println!(
+        "{what}: cp -a {copy:.1} s; extract {all:.1} s; without one location {without_location:.1} s"
+    );
+}
+
 fn main() -> Result<()> {
     let named = |word| std::env::args().any(|argument| argument == word);
-    if named("recover") || !named("fsck") {
+    let is_wanted = |part| named(part) || !["recover", "fsck", "extract"].into_iter().any(named);
+    if is_wanted("recover") {
         [1_000, 10_000, 100_000].into_iter().try_for_each(recover)?;
     }
-    if named("fsck") || !named("recover") {
+    if is_wanted("fsck") {
         fsck()?;
+    }
+    if is_wanted("extract") {
+        extract(
+            "250 files of 4 MiB",
+            "head -c 1000M /dev/urandom | split -b 4M",
+        );
+        extract(
+            "50,000 files of 4 KiB",
+            "head -c 200000K /dev/urandom | split -a 4 -b 4K",
+        );
     }
     Ok(())
 }

@@ -1,8 +1,8 @@
 //! `just bench-office [--tenth] [CHECK...]`: what the routine work and the checks cost with 30 million files and a
 //! million records. Every record has real shards, but of 3 kB instead of 64 MiB.
 //!
-//! The checks are `drill`, `fsck` and `recover`. A drill looks at every file through a mount, which takes long, so it
-//! runs only if it is named.
+//! The checks are `drill`, `extract`, `fsck` and `recover`. The first two handle every file, which takes long, so they
+//! run only if they are named. An extraction needs an inode and a block per file in the temporary directory.
 
 mod namespace;
 
@@ -179,7 +179,15 @@ fn main() -> Result<()> {
     }
     cluster.run("umount ~/mnt").ok();
     cluster.shell("rm -r other");
-    let is_wanted = |check| named(check) || !["drill", "fsck", "recover"].into_iter().any(named);
+    if named("extract") {
+        let disks = cluster.agents.iter().map(|name| format!("--from ~/{name}"));
+        let disks = disks.collect::<Vec<_>>().join(" ");
+        let line = format!("extract --kit ~/files.kit {disks} --to ~/extracted");
+        measure(&cluster, "`qsfs extract`", &line)?;
+        cluster.shell("rm -r extracted");
+    }
+    let checks = ["drill", "extract", "fsck", "recover"];
+    let is_wanted = |check| named(check) || !checks.into_iter().any(named);
     if is_wanted("fsck") {
         measure(&cluster, "`qsfs fsck`", "fsck files --kit ~/files.kit")?;
     }
