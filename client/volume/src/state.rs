@@ -215,6 +215,7 @@ pub(crate) fn io(step: &'static str, path: &Path, error: &std::io::Error) -> Mou
 /// Lock of a state directory, held while it is mounted.
 #[derive(Debug)]
 pub struct StateLock {
+    _owner: qsfs_disk::internal::OwnerGuard,
     lock: Flock<File>,
 }
 
@@ -254,7 +255,12 @@ fn lock_file(dir: &StateDir, mut file: File) -> Result<StateLock, MountError> {
     let deadline = Instant::now() + LOCK_WAIT;
     loop {
         match Flock::lock(file, FlockArg::LockExclusiveNonblock) {
-            Ok(lock) => return Ok(StateLock { lock }),
+            Ok(lock) => {
+                return Ok(StateLock {
+                    _owner: qsfs_disk::internal::OwnerGuard::beside(&dir.lock()),
+                    lock,
+                });
+            }
             Err((same, nix::errno::Errno::EWOULDBLOCK)) if Instant::now() < deadline => {
                 file = same;
                 std::thread::sleep(LOCK_LOOK);

@@ -59,7 +59,7 @@ impl From<ReplaceError> for io::Error {
     }
 }
 
-/// Replaces a file with this content, durably.
+/// Replaces a file with this content, durably. If root replaces the file of a service, that service can still use it.
 pub fn replace(path: &Path, content: &[u8], mode: FileMode) -> Result<(), ReplaceError> {
     replace_with(&DiskMedia, path, |temporary| {
         let mut options = OpenOptions::new();
@@ -70,6 +70,8 @@ pub fn replace(path: &Path, content: &[u8], mode: FileMode) -> Result<(), Replac
         let mut file = options
             .open(temporary)
             .map_err(ReplaceError::at("create", temporary))?;
+        // There may be no old file, and some filesystems have no owners.
+        drop(crate::ownership::keep_owner(&file, path));
         file.write_all(content)
             .map_err(ReplaceError::at("write", temporary))?;
         file.sync_all().map_err(ReplaceError::at("sync", temporary))

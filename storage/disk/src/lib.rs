@@ -11,3 +11,4 @@ pub mod datafile;
 #[doc(hidden)]
 pub mod internal;
 pub mod media;
+mod ownership;

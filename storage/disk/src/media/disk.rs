@@ -2,6 +2,7 @@
 
 use super::{FileIdentity, Media, MediaFile, MediaLock, OpenMode, PAGE_BYTES, Space};
 use crate::datafile::buffers;
+use crate::ownership::OwnerGuard;
 use nix::unistd::{SysconfVar, sysconf};
 use rustix::io::Errno;
 use std::fs::{self, File, OpenOptions};
@@ -22,6 +23,8 @@ struct DiskFile(File);
 
 #[derive(Debug)]
 struct DiskLock {
+    /// Dropped first, so that the files have their owner before the service can take the lock.
+    _owner: OwnerGuard,
     _file: File,
 }
 
@@ -120,7 +123,10 @@ impl Media for DiskMedia {
             .mode(0o600)
             .open(path)?;
         match file.try_lock() {
-            Ok(()) => Ok(Box::new(DiskLock { _file: file })),
+            Ok(()) => Ok(Box::new(DiskLock {
+                _owner: OwnerGuard::beside(path),
+                _file: file,
+            })),
             Err(fs::TryLockError::WouldBlock) => Err(io::ErrorKind::WouldBlock.into()),
             Err(fs::TryLockError::Error(error)) => Err(error),
         }
