@@ -16,7 +16,7 @@ use qsfs_proto::context::Context;
 use qsfs_proto::internal::Signatures;
 use qsfs_proto::join::Joiner;
 use qsfs_proto::token::JoinToken;
-use qsfs_zstor::id::{ClusterId, MetadId};
+use qsfs_zstor::id::{ClusterId, MetadId, NodeName};
 use qsfs_zstor::random::os_rng;
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -173,7 +173,7 @@ pub async fn join(options: JoinOptions) -> Result<Joined, NodeError> {
         address: advertise.clone(),
     };
     let joined = qsfs_proto::join::join(&token, joiner).await;
-    let (identity, grant) = joined.map_err(with_advice)?;
+    let (identity, grant) = joined.map_err(|error| with_advice(error, &options.name))?;
     let incomplete = || MetadError::Invalid("the cluster did not grant what a metad needs".into());
     let id = grant.metad_id.ok_or_else(incomplete)?;
     let ca_key = grant.ca_key_pem.ok_or_else(incomplete)?;
@@ -189,14 +189,21 @@ pub async fn join(options: JoinOptions) -> Result<Joined, NodeError> {
 }
 
 /// Adds advice for the operator to an error which says that a name or address is taken.
-fn with_advice(error: MetadError) -> MetadError {
-    match error {
-        MetadError::Exists(what) => MetadError::Exists(format!(
-            "{what}; if that metad is gone for good, free its name and address with `qsfs metad remove NAME --apply` \
-             and run this again; otherwise choose others with --name and --listen"
-        )),
-        error => error,
-    }
+fn with_advice(error: MetadError, own_name: &NodeName) -> MetadError {
+    let MetadError::Exists(what) = error else {
+        return error;
+    };
+    // The state refuses with "a metad at ADDRESS (NAME)" or "a metad named NAME (at ADDRESS)".
+    let other = what.strip_prefix("a metad at ").and_then(|rest| {
+        let (_, name) = rest.split_once(" (")?;
+        name.strip_suffix(')')
+    });
+    let name = other.unwrap_or(own_name.as_str());
+    MetadError::Exists(format!(
+        "{what}; if that metad is gone for good, as after this machine was installed anew, run `qsfs metad remove \
+         {name} --apply --local-admin` as root on another metadata node, and repeat this command with the same token; \
+         otherwise choose another name and address with --name and --listen"
+    ))
 }
 
 /// Locks the directory of a node. Refuses a node with an unfinished recovery, which must not run.

@@ -41,10 +41,11 @@ const PLACE: MessagePlace = MessagePlace {
 const CERTIFICATE_LIFE: Duration = Duration::from_secs(30 * 24 * 3_600);
 /// The tables that a label contains. They are still needed after a recovery, and cannot be derived from the encoding
 /// records.
-const TABLES: [Table; 15] = [
+const TABLES: [Table; 16] = [
     Table::Agent,
     Table::AgentName,
     Table::Backend,
+    Table::Custody,
     Table::Single,
     Table::Client,
     Table::FencedClient,

@@ -5,5 +5,5 @@ pub mod cluster_clock;
 pub(crate) mod signatures;
 
 pub use authority::AuthorityFacts;
-pub use qsfs_types::internal::{StorageClaim, StorageKind, VolumeStorage};
+pub use qsfs_types::internal::{BackendClaim, StorageClaim, StorageKind, VolumeStorage};
 pub use signatures::{Signatures, UnknownSignatures};

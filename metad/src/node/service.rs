@@ -4,6 +4,7 @@
 mod audit;
 mod authorization;
 pub(crate) mod certificates;
+mod custody;
 mod directory;
 mod key_proof;
 pub mod leases;

@@ -97,6 +97,15 @@ fn setup<K: Kv>(state: &State<K>) -> Result<blake3::Hash, KvError> {
         state.members()?,
         state.settings()?,
         state.fenced_clients()?,
+        state
+            .range(
+                &[Table::Custody as u8],
+                &[Table::Custody as u8 + 1],
+                usize::MAX,
+            )?
+            .into_iter()
+            .map(|(_, custody)| custody)
+            .collect::<Vec<_>>(),
         state.rows::<Secret>(&[Table::AccessRule as u8])?,
     );
     Ok(blake3::hash(&crate::state::row::encode(&all)))

@@ -23,6 +23,7 @@ pub mod backends;
 pub mod changes;
 pub mod clients;
 pub mod command;
+mod custody;
 pub mod graces;
 mod key_proofs;
 pub mod kv;
@@ -516,6 +517,7 @@ fn mutate<K: Kv>(
             limit_bytes,
         } => storage_limits::set(state, *volume, *limit_bytes),
         Mutation::ClaimStorage(claim) => storage_limits::claim(state, claim, now_ms),
+        Mutation::ClaimBackend(claim) => custody::claim(state, claim, now_ms),
         Mutation::AcquireLeaseWithProof { .. } => {
             Err(MetadError::Invalid("the proof of a key must not be logged".into()).into())
         }

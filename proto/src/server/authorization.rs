@@ -135,6 +135,7 @@ pub(super) fn permit_mutation(
         Mutation::SwapShard { .. }
         | Mutation::GiveUpBackend { .. }
         | Mutation::ClaimStorage(_)
+        | Mutation::ClaimBackend(_)
         | Mutation::RegisterAgent { .. }
         | Mutation::RegisterBackend { .. } => Allowed::Agent,
         Mutation::ReportShards { reports } => {

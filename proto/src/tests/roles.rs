@@ -8,7 +8,7 @@ use crate::api::{
 };
 use crate::channel::{VersionedChannel, connect, versioned};
 use crate::identity::{KeyRequest, volume_subject};
-use crate::internal::{StorageClaim, StorageKind};
+use crate::internal::{BackendClaim, StorageClaim, StorageKind};
 use crate::query::Query;
 use crate::server::{CallError, RequestId};
 use crate::tls::{grpc_client_config, grpc_join_config};
@@ -204,6 +204,11 @@ table!(mutations: Mutation;
     Mutation::SetAccessRule { .. } => VOLUME,
         Mutation::SetAccessRule { volume: own(), name: [0; 16], value: crate::api::Secret(String::new()) };
     Mutation::SetStorageLimit { .. } => ADMIN, Mutation::SetStorageLimit { volume: own(), limit_bytes: 0 };
+    Mutation::ClaimBackend(_) => AGENTS, Mutation::ClaimBackend(BackendClaim {
+        backend: BackendId(1), agent: AgentId(1), capacity_bytes: 1, generation: 0, takes_over: true,
+        address: BackendAddress { endpoint: "h:1".into(), namespace: "n".into(), password: None, tls: true },
+        key: crate::api::Secret(String::new()), holder: String::new(),
+    });
     Mutation::ClaimStorage(_) => AGENTS, Mutation::ClaimStorage(StorageClaim {
         volume: own(), backend: BackendId(1), kind: StorageKind::Pieces, stored_bytes: 0, wanted_bytes: 0,
     });

@@ -100,7 +100,7 @@ wire_oneof!(Mutation in mutation;
         SetAccessRule = SetAccessRule { volume, name, value },
         SetStorageLimit = SetStorageLimit { volume, limit_bytes },
     }
-    values { SetSettings, ControlRepairs, ClaimStorage }
+    values { SetSettings, ControlRepairs, ClaimStorage, ClaimBackend }
     units {}
 );
 

@@ -12,7 +12,7 @@ use crate::api::{
     ShardReport, SharedReport, SnapshotRequest, StrandedData, TailLog, TailReport, TailSegment,
     TokenInfo, UploadReport, Verdict, Volume, VolumeSettings, VolumeTail,
 };
-use crate::internal::{StorageClaim, StorageKind, VolumeStorage};
+use crate::internal::{BackendClaim, StorageClaim, StorageKind, VolumeStorage};
 use crate::query::{Answer, Query};
 use crate::server::{CallError, RequestId};
 use crate::status::{
@@ -464,6 +464,16 @@ arb_struct!(Retention {
     rolling_back
 });
 arb_enum!(StorageKind: |_| Self::Pieces, |_| Self::Tail);
+arb_struct!(BackendClaim {
+    backend,
+    agent,
+    address,
+    capacity_bytes,
+    key,
+    generation,
+    takes_over,
+    holder
+});
 arb_struct!(StorageClaim {
     volume,
     backend,
@@ -722,6 +732,7 @@ arb_enum!(Mutation:
     |r| Self::SetAccessRule { volume: Arb::arb(r), name: Arb::arb(r), value: Arb::arb(r) },
     |r| Self::SetStorageLimit { volume: Arb::arb(r), limit_bytes: Arb::arb(r) },
     |r| Self::ClaimStorage(Arb::arb(r)),
+    |r| Self::ClaimBackend(Arb::arb(r)),
     |r| Self::FenceClients { names: Arb::arb(r) },
     |r| Self::AbandonStripes { volume: Arb::arb(r), epoch: Arb::arb(r), records: Arb::arb(r) },
 );

@@ -9,7 +9,7 @@ use crate::api::{
     SegmentId, ShardReport, SharedReport, SnapshotRequest, StrandedData, TailLog, TailReport,
     TailSegment, TokenInfo, UploadReport, Verdict, Volume, VolumeSettings, VolumeTail,
 };
-use crate::internal::{StorageClaim, StorageKind, VolumeStorage};
+use crate::internal::{BackendClaim, StorageClaim, StorageKind, VolumeStorage};
 use crate::raft::RaftRpc;
 use crate::status::{
     BackendStatus, Finding, LossBudget, QuorumStatus, RebalanceStatus, ResilverStatus, RotStatus,
@@ -405,6 +405,16 @@ wire_list!(ProcessReport => ProcessList);
 wire_list!(crate::api::Secret => SecretList);
 wire_list!(VolumeStorage => VolumeStorageList);
 wire_enum!(StorageKind { Pieces, Tail });
+wire_struct!(BackendClaim {
+    backend,
+    agent,
+    address,
+    capacity_bytes,
+    key,
+    generation,
+    takes_over,
+    holder
+});
 wire_struct!(StorageClaim {
     volume,
     backend,

@@ -5,7 +5,7 @@ use crate::node::consensus::Consensus;
 use crate::plan::free_space::is_short;
 use crate::state::command::Command;
 use crate::state::tombstones::Place;
-use qsfs_proto::api::{AgentOrder, AgentReport, BackendFacts, MetadError, Verdict};
+use qsfs_proto::api::{AgentOrder, AgentReport, BackendFacts, Intent, MetadError, Verdict};
 use qsfs_proto::server::{CallError, SESSION_QUEUE_MAX};
 use qsfs_zstor::id::AgentId;
 use std::sync::Arc;
@@ -213,13 +213,14 @@ async fn handle_report(
 /// Records the facts about the backends that the agent hosts, and ignores facts about other backends. Returns whether
 /// the plan may change.
 fn heartbeat(term: &mut LeaderTerm, agent: AgentId, facts: Vec<BackendFacts>, now_ms: u64) -> bool {
-    let own: Vec<_> = facts
+    let mut own: Vec<_> = facts
         .into_iter()
         .filter(|fact| {
             let backend = term.index.sites().backend(fact.backend);
             backend.is_some_and(|backend| backend.agent == agent)
         })
         .collect();
+    own.extend(unreported(term, agent, &own, now_ms));
     let not_up = own.iter().any(|fact| {
         let backend = term.index.sites().backend(fact.backend);
         fact.healthy && backend.is_some_and(|backend| backend.verdict != Verdict::Up)
@@ -242,6 +243,35 @@ fn heartbeat(term: &mut LeaderTerm, agent: AgentId, facts: Vec<BackendFacts>, no
         term.index.retry_blocked();
     }
     changed || not_up || short || freed
+}
+
+/// Returns facts for the backends that an agent has left out of its heartbeat, as after it has joined again with only
+/// some of its disks. Without such facts, these backends would keep their verdicts for as long as the agent runs.
+fn unreported(
+    term: &LeaderTerm,
+    agent: AgentId,
+    reported: &[BackendFacts],
+    now_ms: u64,
+) -> Vec<BackendFacts> {
+    let patience_ms = term.index.settings().down_after_ms;
+    let missing = term.index.backends().filter(|backend| {
+        // A backend is registered shortly before its agent opens it.
+        let is_new = backend.verdict == Verdict::Up
+            && !term.facts.backends.contains_key(&backend.id)
+            && now_ms < backend.verdict_since_ms.saturating_add(patience_ms);
+        backend.agent == agent
+            && backend.intent != Intent::Retire
+            && !is_new
+            && !reported.iter().any(|facts| facts.backend == backend.id)
+    });
+    let facts = missing.map(|backend| BackendFacts {
+        backend: backend.id,
+        problem: "its agent was not given this disk; run `qsfs backend attach DIR=SIZE --apply` on the machine that \
+                  has the disk"
+            .to_owned(),
+        ..BackendFacts::default()
+    });
+    facts.collect()
 }
 
 /// Returns the newest facts about all backends, with their current age and the bytes that wait for deletion.
@@ -284,9 +314,7 @@ pub(crate) fn start_scrub(
         }
         let mut silent = Vec::new();
         for (agent, id, intent) in targets {
-            if intent != qsfs_proto::api::Intent::Retire
-                && !send(term, agent, AgentOrder::Scrub { backend: id })
-            {
+            if intent != Intent::Retire && !send(term, agent, AgentOrder::Scrub { backend: id }) {
                 silent.push(id.to_string());
             }
         }
@@ -308,6 +336,26 @@ mod tests {
     use crate::plan::index::Index;
     use qsfs_metad_state::testing::MemoryCluster;
     use qsfs_zstor::id::BackendId;
+
+    /// The backend stayed up for as long as its agent ran, so its shards were never rebuilt.
+    #[test]
+    fn a_backend_that_its_agent_leaves_out_is_unhealthy_unless_it_is_new() {
+        let twin = MemoryCluster::new();
+        let index = Index::build(&twin.state()).expect("a state");
+        let mut term = LeaderTerm::new(index, twin.now_ms);
+        let mut health_at = |now_ms| {
+            let first = BackendFacts {
+                backend: BackendId(1),
+                healthy: true,
+                ..BackendFacts::default()
+            };
+            heartbeat(&mut term, AgentId(1), vec![first], now_ms);
+            let all = term.facts.backends.values();
+            all.map(|facts| facts.healthy).collect::<Vec<_>>()
+        };
+        assert_eq!(health_at(twin.now_ms + 1), [true]);
+        assert_eq!(health_at(twin.now_ms + 60_000), [true, false]);
+    }
 
     #[test]
     fn facts_grow_old_from_when_they_were_found() {

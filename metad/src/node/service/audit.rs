@@ -207,6 +207,14 @@ fn describe<K: Kv>(
         Mutation::GiveUpBackend { backend, .. } => {
             of(Removal, &format!("backend {backend}"), "given up".into())
         }
+        Mutation::ClaimBackend(claim) => match state.backend(claim.backend)? {
+            Some(former) if claim.takes_over || former.agent != claim.agent => of(
+                Takeover,
+                &format!("backend {}", former.id),
+                format!("taken over from {}/{}", former.location, former.node),
+            ),
+            _ => Ok(None),
+        },
         Mutation::CreateToken { hash, role, .. } => of(
             Credential,
             &token(hash),

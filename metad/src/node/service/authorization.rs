@@ -5,7 +5,7 @@ use super::Service;
 use crate::node::planning::leader_memory::LeaderTerm;
 use qsfs_proto::api::{Intent, MetadError, Mutation, Role, Verdict};
 use qsfs_proto::identity::PeerIdentity;
-use qsfs_proto::internal::StorageClaim;
+use qsfs_proto::internal::{BackendClaim, StorageClaim};
 use qsfs_proto::server::CallError;
 use qsfs_zstor::id::AgentId;
 use qsfs_zstor::record::ShardState;
@@ -26,7 +26,7 @@ impl Service {
     /// Checks that an agent only changes what belongs to it.
     pub(super) fn check_mutation(
         &self,
-        caller: &PeerIdentity,
+        (caller, name): (&PeerIdentity, &str),
         mutation: &Mutation,
     ) -> Result<(), CallError> {
         if caller.role != Role::Agent {
@@ -40,7 +40,10 @@ impl Service {
                 let text = format!("{} is not agent {location}/{node}", caller.subject);
                 Err(MetadError::Denied(text).into())
             }
-            Mutation::RegisterBackend { agent, .. } => self.check_agent(caller, *agent),
+            Mutation::RegisterBackend { agent, .. }
+            | Mutation::ClaimBackend(BackendClaim { agent, .. }) => {
+                self.check_agent(caller, *agent)
+            }
             Mutation::GiveUpBackend { backend, .. }
             | Mutation::ClaimStorage(StorageClaim { backend, .. }) => {
                 match self.read(|state| state.backend(*backend))? {
@@ -51,7 +54,7 @@ impl Service {
             Mutation::SwapShard { to, .. } => match self.read(|state| state.backend(*to))? {
                 Some(backend) => {
                     self.check_agent(caller, backend.agent)?;
-                    self.check_move(mutation, backend.agent)
+                    self.check_move(mutation, backend.agent, name)
                 }
                 None => Err(MetadError::NotFound(format!("backend {to}")).into()),
             },
@@ -62,7 +65,7 @@ impl Service {
     /// Allows an agent to take over an intact shard from another agent's backend only if it was ordered to. Without
     /// this check, one agent could collect all shards. Damaged shards and those on leaving backends are exempt, because
     /// a new leader does not know the orders of the previous one.
-    fn check_move(&self, swap: &Mutation, agent: AgentId) -> Result<(), CallError> {
+    fn check_move(&self, swap: &Mutation, agent: AgentId, name: &str) -> Result<(), CallError> {
         let &Mutation::SwapShard {
             volume,
             datafile,
@@ -89,7 +92,8 @@ impl Service {
             let job = term.facts.running.get(&(volume, datafile));
             job.is_some_and(|job| (job.shard, job.to, job.agent) == (shard, to, agent))
         };
-        if !is_well || source.agent == agent || self.memory().with_term(ordered).unwrap_or(false) {
+        let is_own = source.agent == agent && !self.is_held_by_other(from, name)?;
+        if !is_well || is_own || self.memory().with_term(ordered).unwrap_or(false) {
             return Ok(());
         }
         let text = format!(

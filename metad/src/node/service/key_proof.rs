@@ -71,6 +71,7 @@ fn lease_use<'a>(
         | Mutation::RequireKeyProof { .. }
         | Mutation::SetAccessRule { .. }
         | Mutation::SetStorageLimit { .. }
+        | Mutation::ClaimBackend(_)
         | Mutation::ClaimStorage(_)
         | Mutation::SetHandover { .. }
         | Mutation::SetStranded { .. }

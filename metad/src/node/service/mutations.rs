@@ -178,6 +178,7 @@ fn describe(mutation: &Mutation) -> (&'static str, Ids<'_>) {
         Mutation::RequireKeyProof { volume, .. } => ("require_key_proof", of_volume(volume)),
         Mutation::SetAccessRule { volume, .. } => ("set_access_rule", of_volume(volume)),
         Mutation::SetStorageLimit { volume, .. } => ("set_storage_limit", of_volume(volume)),
+        Mutation::ClaimBackend(claim) => ("claim_backend", of_backend(&claim.backend)),
         Mutation::ClaimStorage(claim) => ("claim_storage", of_volume(&claim.volume)),
         Mutation::ReplaceRecord { epoch, record } => {
             let ids = Ids {
@@ -220,7 +221,8 @@ impl Service {
             // On a follower, the barrier fails with an error that says which node leads.
             self.consensus.barrier().await?;
         }
-        self.check_mutation(caller, &mutation)?;
+        self.check_mutation((caller, name), &mutation)?;
+        self.check_custody((caller, name), &mut mutation).await?;
         self.check_retirement(&mutation).await?;
         self.check_drain(&mutation)?;
         if let Mutation::SetMemberAddress { address, .. } = &mutation {

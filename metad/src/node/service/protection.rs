@@ -32,6 +32,7 @@ fn danger<K: Kv>(state: &State<K>, mutation: &Mutation) -> Result<Option<&'stati
         Mutation::SetMemberAddress { .. } => (true, "change the address of a metadata node"),
         Mutation::RegisterAgent { .. }
         | Mutation::RegisterBackend { .. }
+        | Mutation::ClaimBackend(_)
         | Mutation::ClaimStorage(_)
         | Mutation::SwapShard { .. } => (true, "act as an agent"),
         Mutation::SetBackendIntent { intent, .. } => (*intent != Intent::Serve, "remove a backend"),

@@ -26,7 +26,8 @@ pub use crate::compat::command::*;
 /// Level 8: volumes retain states, changes are audited, tokens can be for one volume, and writers prove their key.
 /// Level 9: absences can be announced. Level 10: log time can be set back.
 /// Level 11: the authority can be replaced, and volumes have access rules and storage limits.
-pub const FEATURE_LEVEL: u32 = 11;
+/// Level 12: agents prove that they have the disks of their backends, and backends can move between agents.
+pub const FEATURE_LEVEL: u32 = 12;
 
 /// A command with its time and its request, as proposed to the log.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -117,6 +118,7 @@ impl Command {
             ) if records.iter().any(crate::placement::is_on_last_backend) => 7,
             Self::Mutation(Mutation::ControlRepairs(RepairChange::SetAbsence { .. })) => 9,
             Self::SetTimeBack(_) => 10,
+            Self::Mutation(Mutation::ClaimBackend(_)) => 12,
             Self::Mutation(
                 Mutation::SetAccessRule { .. }
                 | Mutation::SetStorageLimit { .. }

@@ -85,6 +85,8 @@ pub enum Table {
     AccessRule = b'G',
     /// `volume id -> StorageLimit`.
     StorageLimit = b'Q',
+    /// `backend id -> Custody`: who has proven to have the disk of a backend.
+    Custody = b'P',
 }
 
 /// A key under construction.

@@ -405,6 +405,8 @@ pub enum Mutation {
     },
     /// Agent: claim a part of a volume's storage limit.
     ClaimStorage(crate::internal::StorageClaim),
+    /// Agent: prove that it has the disk of a backend, and serve that backend from now on.
+    ClaimBackend(crate::internal::BackendClaim),
 }
 
 /// Result of a [`Mutation`] that was applied.

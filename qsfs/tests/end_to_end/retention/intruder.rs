@@ -12,7 +12,7 @@ use qsfs_proto::api::{
 use qsfs_proto::client::MetadClient;
 use qsfs_proto::context::Context;
 use qsfs_proto::identity::KeyRequest;
-use qsfs_proto::internal::{StorageClaim, StorageKind};
+use qsfs_proto::internal::{BackendClaim, StorageClaim, StorageKind};
 use qsfs_proto::join::{Joiner, join};
 use qsfs_proto::query::Query;
 use qsfs_proto::token::JoinToken;
@@ -193,6 +193,10 @@ impl Target {
             Mutation::RegisterBackend { .. } => Refused, Mutation::RegisterBackend {
                 agent: self.backend.agent, address: self.backend.address.clone(), capacity_bytes: 1,
             };
+            Mutation::ClaimBackend(_) => Refused, Mutation::ClaimBackend(BackendClaim {
+                backend, agent: self.backend.agent, address: self.backend.address.clone(), capacity_bytes: 1,
+                key: Secret(String::new()), generation: u64::MAX, takes_over: true, holder: holder(),
+            });
             Mutation::SwapShard { .. } => Refused, Mutation::SwapShard {
                 volume, datafile: record.datafile, shard: 0, from: record.shards[0].backend,
                 to: record.shards[1].backend, version: record.version,
