@@ -18,9 +18,11 @@ pub(crate) mod disks;
 pub(crate) mod former_labels;
 pub(crate) mod hosted;
 pub(crate) mod local_socket;
+pub(crate) mod notes;
 mod problem;
 pub(crate) mod reachability;
 pub(crate) mod remote;
+pub(crate) mod returning;
 pub(crate) mod spin_up;
 pub mod store;
 

@@ -7,6 +7,7 @@
 use crate::AgentError;
 use nix::fcntl::{Flock, FlockArg};
 use qsfs_disk::atomic_file::{self, FileMode};
+use qsfs_disk::internal::OwnerGuard;
 use qsfs_proto::api::{BackendAddress, Secret};
 use qsfs_zstor::id::{AgentId, BackendId, ClusterId, LocationName, NodeName};
 use serde::{Deserialize, Serialize};
@@ -22,12 +23,14 @@ pub(crate) const CONFIG_VERSION: u32 = 1;
 pub(crate) const LOST_AND_FOUND: &str = "lost+found";
 
 const CONFIG_FILE: &str = "agent.toml";
+const UNFINISHED_CONFIG_FILE: &str = "agent.toml.new";
 const LOCK_FILE: &str = "lock";
 const IDENTITY_DIR: &str = "identity";
 
 /// The locked data directory of an agent.
 pub(crate) struct AgentDir {
     path: PathBuf,
+    _owner: OwnerGuard,
     /// Held until the process ends.
     _lock: Flock<File>,
 }
@@ -60,6 +63,7 @@ impl AgentDir {
         match Flock::lock(file, FlockArg::LockExclusiveNonblock) {
             Ok(held) => Ok(Self {
                 path: path.to_owned(),
+                _owner: OwnerGuard::beside(&lock),
                 _lock: held,
             }),
             Err((_, nix::errno::Errno::EWOULDBLOCK)) => Err(AgentError::Busy(path.to_owned())),
@@ -123,12 +127,13 @@ impl AgentDir {
         )?)
     }
 
-    /// Whether the directory contains nothing but the lock file.
+    /// Whether the directory contains nothing but the lock file, and what a join has left that was killed at once.
     pub(crate) fn is_empty(&self) -> Result<bool, AgentError> {
         let entries = fs::read_dir(&self.path).map_err(AgentError::io("list", &self.path))?;
         for entry in entries {
             let entry = entry.map_err(AgentError::io("list", &self.path))?;
-            if entry.file_name() != LOCK_FILE && entry.file_name() != LOST_AND_FOUND {
+            let name = entry.file_name();
+            if name != LOCK_FILE && name != LOST_AND_FOUND && name != UNFINISHED_CONFIG_FILE {
                 return Ok(false);
             }
         }

@@ -43,7 +43,9 @@ pub enum AgentError {
     },
     /// The directory belongs to another cluster.
     #[error(
-        "{path} belongs to cluster {found}, but the token is for cluster {wanted}; use another directory"
+        "{path} belongs to cluster {found}, not to cluster {wanted}, and was not changed; use a token of its own \
+         cluster, or another directory. If its cluster has no metadata node left, `qsfs recover` rebuilds that cluster \
+         from its disks and a recovery kit"
     )]
     OtherCluster {
         /// Data or backend directory.
@@ -69,8 +71,10 @@ pub enum AgentError {
     /// The backend directory contains other files.
     #[error("backend directory {0} is not empty and is no backend of this agent; use an empty one")]
     BackendNotEmpty(PathBuf),
-    /// The backend directory belongs to another backend or agent.
-    #[error("backend directory {path} belongs to {owner}; use another one")]
+    /// Another agent is using the backend directory.
+    #[error(
+        "backend directory {path} is in use by {owner}; stop that agent, or use another directory"
+    )]
     BackendTaken {
         /// Backend directory.
         path: PathBuf,

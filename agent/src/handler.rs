@@ -52,6 +52,10 @@ impl HostedHandler {
         self.backends.lock().get(namespace).map(|(id, _)| *id)
     }
 
+    pub(crate) fn backend(&self, namespace: &str) -> Option<Arc<HostedBackend>> {
+        self.backends.lock().get(namespace)?.1.upgrade()
+    }
+
     pub(crate) fn backend_ids(&self) -> Vec<BackendId> {
         self.backends.lock().values().map(|(id, _)| *id).collect()
     }

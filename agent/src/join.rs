@@ -2,19 +2,23 @@
 //!
 //! ```text
 //! check options ─▶ agent.toml (incomplete) ─▶ token → identity ─▶ register agent
-//!   ─▶ create backends ─▶ register them ─▶ agent.toml
+//!   ─▶ create backends, or take former ones over ─▶ register them ─▶ agent.toml
 //! ```
 //!
 //! Invariants: wrong options are refused before the token is used; existing data is never overwritten; the same command
-//! completes an interrupted join, because the identity was saved and registration is idempotent.
+//! completes an interrupted join, because the identity was saved and registration is idempotent. The incomplete
+//! configuration never has the namespace of a former backend, so an unmounted disk is never created anew.
 
 use crate::backends::attached::inspect;
+use crate::backends::notes::{BackendNotes, random_secret};
+use crate::backends::returning::ReturningDisk;
 use crate::backends::{attached, hosted};
 use crate::config::{AgentConfig, AgentDir, CONFIG_VERSION, HostedConfig};
-use crate::metad::registration;
+use crate::metad::claims::Claimant;
+use crate::metad::{fence, registration, retention};
 use crate::options::BackendSpec;
 use crate::{AgentError, AgentJoinOptions};
-use qsfs_proto::api::{Applied, Mutation, Role, Secret};
+use qsfs_proto::api::{Applied, Backend, Intent, Mutation, Role};
 use qsfs_proto::client::MetadClient;
 use qsfs_proto::identity::{CERT_FILE, Identity};
 use qsfs_proto::join::Joiner;
@@ -22,7 +26,7 @@ use qsfs_proto::token::JoinToken;
 use qsfs_zdb::engine::{Engine, EngineOptions};
 use qsfs_zstor::id::{AgentId, BackendId, ClientId, ClusterId, Salt};
 use qsfs_zstor::random::os_rng;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
 
@@ -41,7 +45,26 @@ pub struct JoinedAgent {
 
 /// Joins this node to the cluster of the token and registers its backends. [`serve`](fn@crate::serve) then runs the
 /// agent. After an interruption, call it again with the same options.
+///
+/// A directory that has been a backend of this cluster becomes that backend again.
 pub async fn join(options: AgentJoinOptions) -> Result<JoinedAgent, AgentError> {
+    begin_join(options, None).await?.finish()
+}
+
+/// A join of which only the last step is missing. Until that step, the same command can repeat the join.
+pub struct PendingJoin {
+    data: AgentDir,
+    config: AgentConfig,
+    agent: AgentId,
+    /// What the operator should know about disks that were backends before.
+    pub notices: Vec<String>,
+}
+
+/// Does all of a [`join`](fn@join) but its last step. `delete_delay_s` replaces the delay that the disks remember.
+pub async fn begin_join(
+    options: AgentJoinOptions,
+    delete_delay_s: Option<u32>,
+) -> Result<PendingJoin, AgentError> {
     let token = parse_token(&options.token)?;
     let data = AgentDir::create(&options.data)?;
     let wanted = new_config(&options, &token).await?;
@@ -50,8 +73,12 @@ pub async fn join(options: AgentJoinOptions) -> Result<JoinedAgent, AgentError> 
         None if data.is_empty()? => wanted,
         None => return Err(AgentError::DataNotEmpty(options.data)),
     };
-    for backend in &config.backend {
-        hosted::check_dir(&config, backend)?;
+    let mut disks = inspect_disks(&config)?;
+    if let Some(delay_s) = delete_delay_s {
+        config.delete_delay_s = delay_s;
+        for disk in disks.iter_mut().flatten() {
+            disk.delete_delay_s = disk.delete_delay_s.min(delay_s);
+        }
     }
     for warning in crate::backends::disks::warnings(&config.backend) {
         tracing::warn!("{warning}");
@@ -63,22 +90,124 @@ pub async fn join(options: AgentJoinOptions) -> Result<JoinedAgent, AgentError> 
         &identity,
         ClientId::random(&mut os_rng()),
     )?;
-    register(&data, &mut config, &client).await?;
-    let ids = config.backend.iter().map(|backend| backend.id);
-    let backends = ids
-        .chain(config.attached.iter().map(|attached| attached.id))
-        .flatten()
-        .collect();
-    let agent = config
-        .agent
-        .ok_or_else(|| AgentError::Unfinished(options.data.clone()))?;
-    tracing::info!(cluster = %config.cluster, %agent, location = %config.location, node = %config.node, "joined");
-    Ok(JoinedAgent {
-        cluster: config.cluster,
+    let agent = register_agent(&mut config, &client).await?;
+    let mut pending = PendingJoin {
+        data,
+        config,
         agent,
-        backends,
-        endpoint: config.endpoint,
-    })
+        notices: Vec::new(),
+    };
+    pending.add_backends(&disks, &client).await?;
+    Ok(pending)
+}
+
+impl PendingJoin {
+    /// Saves the complete configuration.
+    pub fn finish(self) -> Result<JoinedAgent, AgentError> {
+        let Self {
+            data,
+            config,
+            agent,
+            ..
+        } = self;
+        data.save(&config)?;
+        let ids = config.backend.iter().map(|backend| backend.id);
+        let backends = ids
+            .chain(config.attached.iter().map(|attached| attached.id))
+            .flatten()
+            .collect();
+        tracing::info!(cluster = %config.cluster, %agent, location = %config.location, node = %config.node, "joined");
+        Ok(JoinedAgent {
+            cluster: config.cluster,
+            agent,
+            backends,
+            endpoint: config.endpoint,
+        })
+    }
+
+    /// Creates or takes over all backends. `disks` has an entry for each hosted backend.
+    async fn add_backends(
+        &mut self,
+        disks: &[Option<ReturningDisk>],
+        client: &MetadClient,
+    ) -> Result<(), AgentError> {
+        let data = self.data.path();
+        let known = client.backends().await?;
+        if disks.iter().any(Option::is_some) {
+            retention::assume_retention(data)?;
+            fence::fetch_names(data, client).await?;
+        }
+        let mut new = Vec::new();
+        for (index, disk) in disks.iter().enumerate() {
+            let mut backend = self.config.backend[index].clone();
+            let mut is_taken_over = false;
+            if let Some(disk) = disk {
+                let (former, fate) = disk.plan(&known, &mut self.config, &mut backend)?;
+                if let Some(former) = former {
+                    let claimant = Claimant {
+                        client,
+                        agent: self.agent,
+                        config: &self.config,
+                        data,
+                    };
+                    disk.take_over(&former, claimant, &backend).await?;
+                    is_taken_over = true;
+                }
+                self.notices.push(fate);
+            }
+            new.extend((!is_taken_over).then(|| backend.clone()));
+            self.config.backend[index] = backend;
+        }
+        create_backends(data, &self.config, &new)?;
+        register_backends(&mut self.config, client, self.agent, &BTreeSet::new()).await?;
+        for backend in &self.config.backend {
+            // The agent tries again when it starts, and warns then.
+            drop(BackendNotes::of(&self.config, backend).write(&backend.dir));
+        }
+        self.note_missing_disks(&known);
+        Ok(())
+    }
+
+    fn note_missing_disks(&mut self, known: &[Backend]) {
+        let is_given = |id| self.config.backend.iter().any(|own| own.id == Some(id));
+        let missing = known.iter().filter(|backend| {
+            backend.agent == self.agent
+                && backend.address.tls
+                && backend.intent != Intent::Retire
+                && !is_given(backend.id)
+        });
+        self.notices.extend(missing.map(|backend| {
+            format!(
+                "backend {} of this machine is in none of the directories, so its shards are rebuilt when it counts as \
+                 lost; if you still have its disk, mount it and run `qsfs backend attach DIR=SIZE --apply`",
+                backend.id
+            )
+        }));
+    }
+}
+
+/// Checks the directories before the token is used. Returns for each what it holds, if it has been a backend.
+fn inspect_disks(config: &AgentConfig) -> Result<Vec<Option<ReturningDisk>>, AgentError> {
+    let mut disks = Vec::new();
+    let mut dirs = BTreeMap::new();
+    for backend in &config.backend {
+        let disk = ReturningDisk::inspect(config.cluster, &backend.dir)?;
+        if let Some(disk) = &disk {
+            disk.check_unused()?;
+            if let Some(other) = dirs.insert(disk.namespace().to_owned(), &backend.dir) {
+                return Err(AgentError::Backend {
+                    path: backend.dir.clone(),
+                    reason: format!(
+                        "it and {} are copies of one backend, and a copy is not a second backend; give only the newer \
+                         one",
+                        other.display()
+                    ),
+                });
+            }
+        }
+        disks.push(disk);
+    }
+    Ok(disks)
 }
 
 pub(crate) fn parse_token(text: &str) -> Result<JoinToken, AgentError> {
@@ -147,17 +276,12 @@ pub(crate) fn absolute(dir: &Path) -> Result<PathBuf, AgentError> {
 }
 
 pub(crate) fn new_backend(spec: &BackendSpec, dir: PathBuf) -> HostedConfig {
-    let mut rng = os_rng();
-    let name = Salt::random(&mut rng).to_string();
+    let name = Salt::random(&mut os_rng()).to_string();
     HostedConfig {
         id: None,
         dir,
         namespace: format!("b-{}", &name[..16]),
-        password: Secret(format!(
-            "{}{}",
-            Salt::random(&mut rng),
-            Salt::random(&mut rng)
-        )),
+        password: random_secret(),
         capacity_bytes: spec.capacity_bytes,
     }
 }
@@ -251,26 +375,24 @@ async fn obtain_identity(
     Ok(identity)
 }
 
-async fn register(
-    data: &AgentDir,
-    config: &mut AgentConfig,
-    client: &MetadClient,
+fn create_backends(
+    data: &Path,
+    config: &AgentConfig,
+    new: &[HostedConfig],
 ) -> Result<(), AgentError> {
-    let agent = register_agent(config, client).await?;
     let engine = Engine::open(EngineOptions {
         compaction: false,
         ..EngineOptions::default()
     })
     .map_err(|error| AgentError::Backend {
-        path: data.path().to_owned(),
+        path: data.to_owned(),
         reason: error.to_string(),
     })?;
-    for backend in &config.backend {
+    for backend in new {
         hosted::create(&engine, config, backend)?;
     }
     engine.close();
-    register_backends(config, client, agent).await?;
-    data.save(config)
+    Ok(())
 }
 
 /// Registers the agent. An agent that is already registered gets the same id again.
@@ -290,13 +412,18 @@ pub(crate) async fn register_agent(
     Ok(agent)
 }
 
-/// Registers the backends of the agent. Backends that are already registered get the same ids again.
+/// Registers the backends of the agent, except those that another agent has taken over. Backends that are already
+/// registered get the same ids again.
 pub(crate) async fn register_backends(
     config: &mut AgentConfig,
     client: &MetadClient,
     agent: AgentId,
+    superseded: &BTreeSet<BackendId>,
 ) -> Result<(), AgentError> {
     for backend in &mut config.backend {
+        if backend.id.is_some_and(|id| superseded.contains(&id)) {
+            continue;
+        }
         let mutation = Mutation::RegisterBackend {
             agent,
             address: backend.address(&config.endpoint),

@@ -26,6 +26,8 @@ mod delete_delay;
 mod error;
 mod gate;
 mod handler;
+#[doc(hidden)]
+pub mod internal;
 pub mod jobs;
 mod join;
 pub mod metad;

@@ -9,6 +9,7 @@ use qsfs_zstor::id::{AgentId, BackendId, DatafileId, VolumeId};
 use qsfs_zstor::record::EncodingRecord;
 use tokio::sync::mpsc;
 
+pub(crate) mod claims;
 pub(crate) mod client;
 pub(crate) mod endpoints;
 pub(crate) mod fence;

@@ -45,8 +45,8 @@ pub struct AgentServeOptions {
 /// Why an option is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum OptionError {
-    /// A backend without `=`.
-    #[error("{0:?} is not a backend: write DIRECTORY=CAPACITY, for example /disks/a=4TiB")]
+    /// A backend without `=`, or with a URL in the place of its directory.
+    #[error("{0:?} is not a backend: {advice}", advice = backend_advice(.0))]
     Backend(String),
     /// A text that is not a size.
     #[error(
@@ -78,10 +78,30 @@ pub enum OptionError {
     },
 }
 
+/// Whether a text that should name a directory is a URL, or has a form such as `host:/path` or `remote:bucket`. As a
+/// relative path, it would name a new directory on the system disk.
+#[doc(hidden)]
+pub fn is_remote_address(text: &str) -> bool {
+    let first = text.split('/').next().unwrap_or_default();
+    first.contains(':')
+}
+
+fn backend_advice(text: &str) -> &'static str {
+    if text.starts_with("zdb://") {
+        "give the address of a 0-db to `qsfs agent join --attach`"
+    } else if is_remote_address(text) {
+        "QSFS stores shards in directories on the disks of this machine, not in buckets or on other servers. Write \
+         DIRECTORY=CAPACITY, for example /disks/a=4TiB, and begin with ./ if the name of a directory has a colon"
+    } else {
+        "write DIRECTORY=CAPACITY, for example /disks/a=4TiB"
+    }
+}
+
 /// A hosted backend, given as `--backend DIR=CAPACITY`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BackendSpec {
-    /// Directory of the backend. It is created if it is missing; otherwise it must be empty.
+    /// Directory of the backend. It is created if it is missing; otherwise it must be empty, or have been a backend
+    /// of the same cluster.
     pub dir: PathBuf,
     /// Capacity in bytes.
     pub capacity_bytes: u64,
@@ -93,7 +113,7 @@ impl FromStr for BackendSpec {
     fn from_str(text: &str) -> Result<Self, OptionError> {
         let (dir, size) = text
             .rsplit_once('=')
-            .filter(|(dir, _)| !dir.is_empty())
+            .filter(|(dir, _)| !dir.is_empty() && !is_remote_address(dir))
             .ok_or_else(|| OptionError::Backend(text.to_owned()))?;
         Ok(Self {
             dir: PathBuf::from(dir),
@@ -196,6 +216,8 @@ pub fn parse_size(text: &str) -> Result<u64, OptionError> {
 mod tests {
     #![expect(clippy::unwrap_used, reason = "tests")]
     use super::*;
+    use proptest::prelude::*;
+    use proptest::test_runner::RngSeed;
 
     #[test]
     fn a_backend_is_a_directory_and_a_capacity() {
@@ -211,6 +233,21 @@ mod tests {
             "/a=99999999TiB",
         ] {
             assert!(bad.parse::<BackendSpec>().is_err(), "{bad:?}");
+        }
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(67), ..ProptestConfig::default() })]
+
+        /// `s3://photos=1GiB` made the local directory `s3:/photos`, which then counted as a location of its own.
+        #[test]
+        fn a_url_is_no_directory_but_a_path_may_have_colons(url in "[a-z0-9@.+]{1,9}:/{0,2}[a-z:/?=]{0,20}") {
+            let refused = format!("{url}=1GiB").parse::<BackendSpec>().unwrap_err().to_string();
+            prop_assert!(refused.contains("not in buckets") || refused.contains("--attach"), "{}", refused);
+            for dir in [format!("./{url}"), format!("/{url}"), format!("disks/{url}")] {
+                let spec: BackendSpec = format!("{dir}=1GiB").parse().unwrap();
+                prop_assert_eq!(spec.dir, PathBuf::from(dir));
+            }
         }
     }
 

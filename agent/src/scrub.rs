@@ -3,6 +3,7 @@
 pub(crate) mod damage_reporter;
 pub mod orphans;
 mod planner;
+pub(crate) mod presence;
 pub(crate) mod scrubber;
 pub(crate) mod state_file;
 

@@ -28,6 +28,7 @@ use crate::metad::retention::RetentionMemory;
 use crate::metad::session::SessionTask;
 use crate::metad::storage_limits::StorageLimits;
 use crate::scrub::damage_reporter::DamageReporter;
+use crate::scrub::presence::PresenceCheck;
 use crate::scrub::scrubber::Scrubber;
 use crate::scrub::state_file::ScrubStateFile;
 use crate::{AgentError, AgentServeOptions};
@@ -43,7 +44,7 @@ use qsfs_zdb::engine::{Engine, EngineOptions};
 use qsfs_zdb::server::{Admin, ServerConfig};
 use qsfs_zstor::id::{AgentId, BackendId, ClientId, ClusterId};
 use qsfs_zstor::random::os_rng;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
 use supervisor::Supervisor;
@@ -172,6 +173,7 @@ async fn serve_with(
         stores,
         backends,
         renewed,
+        superseded: BTreeSet::new(),
     };
     let (served, (), changed) = tokio::join!(serving, local_socket, supervisor.run(&stop));
     while tasks.join_next().await.is_some() {}
@@ -282,6 +284,9 @@ fn open_backends(
     for backend in &config.backend {
         let Some(id) = backend.id else { continue };
         if let Some(open) = open(id) {
+            if let Some(hosted) = stores.handler.backend(&backend.namespace) {
+                hosted.reconfigure(config, backend);
+            }
             backends.push(open);
             continue;
         }
@@ -318,6 +323,13 @@ fn open_backends(
     }
 }
 
+fn until_shutdown<F: Future>(
+    task: F,
+    shutdown: &CancellationToken,
+) -> impl Future<Output = ()> + use<F> {
+    shutdown.clone().run_until_cancelled_owned(task).map(drop)
+}
+
 /// Starts the tasks that work with metad. `renewed` is notified when the agent has a new certificate.
 pub(crate) fn spawn_tasks(
     tasks: &mut JoinSet<()>,
@@ -333,19 +345,9 @@ pub(crate) fn spawn_tasks(
     let (event_sender, events) = mpsc::channel(SESSION_QUEUE);
     stores.traffic.set_asking(true);
     let following = Arc::clone(&stores.traffic).follow(Arc::clone(&cluster), settings_seen.clone());
-    tasks.spawn(
-        shutdown
-            .clone()
-            .run_until_cancelled_owned(following)
-            .map(drop),
-    );
+    tasks.spawn(until_shutdown(following, shutdown));
     let deleting = Arc::clone(&stores.delay).run(Arc::clone(&cluster), data.to_owned());
-    tasks.spawn(
-        shutdown
-            .clone()
-            .run_until_cancelled_owned(deleting)
-            .map(drop),
-    );
+    tasks.spawn(until_shutdown(deleting, shutdown));
     let mut scrub_orders: BTreeMap<BackendId, mpsc::Sender<()>> = BTreeMap::new();
     for backend in backends.iter() {
         // The channel holds one order, because several pending orders would start only one scrub.
@@ -363,6 +365,13 @@ pub(crate) fn spawn_tasks(
             shutdown: shutdown.clone(),
         };
         tasks.spawn(scrubber.run());
+        let presence = PresenceCheck {
+            backend: backend.id,
+            cluster: Arc::clone(&cluster),
+            store: Arc::clone(&backend.store),
+        };
+        let checking = presence.run(data.to_owned());
+        tasks.spawn(until_shutdown(checking, shutdown));
     }
     let damage_reporter = DamageReporter {
         cluster: Arc::clone(&cluster),

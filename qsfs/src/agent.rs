@@ -1,7 +1,7 @@
 //! `qsfs agent`: run the storage agent of a node.
 
 use crate::metrics::{DaemonRole, MetricsArgument};
-use crate::output::print_plan;
+use crate::output::{print, print_plan};
 use crate::service_user::ServiceUser;
 use crate::shutdown_signals;
 use crate::token::TokenArgument;
@@ -9,6 +9,7 @@ use clap::{Args, Subcommand};
 use qsfs_admin::address::{self, DaemonAddresses};
 use qsfs_admin::internal::ParseError;
 use qsfs_agent::control::{self, AgentChange};
+use qsfs_agent::internal::{begin_join, is_free_backend};
 use qsfs_agent::{AgentJoinOptions, AgentServeOptions, AttachSpec, BackendSpec};
 use qsfs_zstor::id::{LocationName, NodeName};
 use std::net::SocketAddr;
@@ -44,14 +45,16 @@ pub(crate) enum AgentCommand {
         /// Data directory for identity and configuration; shards are stored in the backends
         #[arg(long, default_value = DATA_DIR)]
         data: PathBuf,
-        /// Directory to use as a backend, and how much it may store, such as /srv/qsfs=4TiB; may be repeated
+        /// Directory to use as a backend, and how much it may store, such as /srv/qsfs=4TiB; may be repeated. A
+        /// directory that has been a backend of this cluster becomes that backend again
         #[arg(long = "backend", value_name = "DIR=SIZE")]
         backends: Vec<BackendSpec>,
         /// Namespace of a separate 0-db server to use as a backend, over a connection without TLS; may be
         /// repeated
         #[arg(long, value_name = "zdb://HOST:PORT/NS?password-file=FILE")]
         attach: Vec<AttachSpec>,
-        /// How long the agent keeps what it is told to delete, such as 7d, or off [default: off]
+        /// How long the agent keeps what it is told to delete, such as 7d, or off [default: off, or what the
+        /// former agent of the disks had]
         #[arg(long, value_name = "DURATION", value_parser = parse_delete_delay)]
         delete_delay: Option<u32>,
         /// End after joining, so that a service can run the agent
@@ -127,15 +130,51 @@ pub(crate) struct RunningAgent {
 impl RunningAgent {
     pub(crate) async fn change(&self, change: AgentChange) -> anyhow::Result<()> {
         if let AgentChange::Attach { dir, .. } = &change
-            && let Some(user) = ServiceUser::owning(&self.data).filter(|_| self.apply)
+            && let Some(user) = ServiceUser::owning(&self.data)
         {
-            user.give_if_empty(dir)?;
+            // A disk from another installation may belong to another user id, so that the agent cannot even read it.
+            let is_foreign = !user.owns(dir) && is_free_backend(&self.data, dir)?;
+            match (is_foreign, self.apply) {
+                (true, true) => user.give(dir)?,
+                (false, true) => user.give_if_empty(dir)?,
+                (true, false) => {
+                    let plan = format!(
+                        "{} has been a backend of this cluster; give it to the user of the service, and add it to this \
+                         agent with its contents",
+                        dir.display()
+                    );
+                    return print_plan(&plan, false);
+                }
+                (false, false) => {}
+            }
         }
         print_plan(
             &control::ask(&self.data, change, self.apply).await?,
             self.apply,
         )
     }
+}
+
+async fn join(options: AgentJoinOptions, delete_delay: Option<u32>) -> anyhow::Result<()> {
+    let data = options.data.clone();
+    let dirs: Vec<_> = options
+        .backends
+        .iter()
+        .map(|backend| backend.dir.clone())
+        .collect();
+    let pending = begin_join(options, delete_delay).await?;
+    // The owner changes first, because a join that is complete cannot be repeated.
+    if let Some(user) = ServiceUser::for_new_agent(&data) {
+        dirs.iter()
+            .chain([&data])
+            .try_for_each(|dir| user.give(dir))?;
+    }
+    for notice in &pending.notices {
+        print(&format!("{notice}\n"))?;
+    }
+    let joined = pending.finish()?;
+    tracing::info!(agent = %joined.agent, endpoint = joined.endpoint, "joined");
+    Ok(())
 }
 
 pub(crate) async fn run(command: AgentCommand) -> anyhow::Result<()> {
@@ -187,8 +226,7 @@ pub(crate) async fn run(command: AgentCommand) -> anyhow::Result<()> {
                 Some(name) => name,
                 None => qsfs_admin::address::host_name().parse()?,
             };
-            let dirs: Vec<_> = backends.iter().map(|backend| backend.dir.clone()).collect();
-            let joined = qsfs_agent::join(AgentJoinOptions {
+            let options = AgentJoinOptions {
                 token,
                 name,
                 location,
@@ -197,17 +235,8 @@ pub(crate) async fn run(command: AgentCommand) -> anyhow::Result<()> {
                 data: data.clone(),
                 backends,
                 attach,
-            })
-            .await?;
-            if let Some(delay_s) = delete_delay {
-                qsfs_agent::set_delete_delay(&data, delay_s)?;
-            }
-            tracing::info!(agent = %joined.agent, endpoint = joined.endpoint, "joined");
-            if let Some(user) = ServiceUser::for_new_agent(&data) {
-                dirs.iter()
-                    .chain([&data])
-                    .try_for_each(|dir| user.give(dir))?;
-            }
+            };
+            join(options, delete_delay).await?;
             if no_serve {
                 return crate::daemon::print_how_to_start("agent", &data);
             }

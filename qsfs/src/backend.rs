@@ -26,7 +26,7 @@ pub(crate) enum BackendCommand {
         #[arg(long)]
         json: bool,
     },
-    /// Add a disk to the running agent of this machine
+    /// Add a disk to the running agent of this machine: an empty one, or one that has been a backend of this cluster
     #[command(visible_alias = "add")]
     Attach {
         /// Directory of the new disk, and how much it may store, such as /disks/c=4TiB

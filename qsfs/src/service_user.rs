@@ -7,8 +7,10 @@
 use crate::agent::DATA_DIR;
 use anyhow::Context as _;
 use nix::unistd::{User, geteuid, setgid, setgroups, setuid};
+use qsfs_agent::internal::is_vacant;
+use qsfs_disk::internal::give_root_files_to_owner;
 use std::fs;
-use std::io::{self, ErrorKind};
+use std::io;
 use std::os::unix::fs::{MetadataExt as _, lchown};
 use std::path::{Path, PathBuf};
 
@@ -28,17 +30,23 @@ impl ServiceUser {
 
     /// Returns the user of the service for an agent that is set up. The agent of an older installation belongs to root.
     pub(crate) fn owning(data: &Path) -> Option<Self> {
-        Self::for_new_agent(data).filter(|user| {
-            data.metadata()
-                .is_ok_and(|found| found.uid() == user.0.uid.as_raw())
-        })
+        Self::for_new_agent(data).filter(|user| user.owns(data))
+    }
+
+    pub(crate) fn owns(&self, path: &Path) -> bool {
+        path.metadata()
+            .is_ok_and(|found| found.uid() == self.0.uid.as_raw())
     }
 
     /// Makes the user the owner of a directory and of everything that root has created in it.
     pub(crate) fn give(&self, dir: &Path) -> anyhow::Result<()> {
         let give = || -> io::Result<PathBuf> {
             let real = dir.canonicalize()?;
-            self.give_tree(&real).map(|()| real)
+            match self.owns(&real) {
+                true => give_root_files_to_owner(&fs::File::open(&real)?)?,
+                false => self.give_tree(&real)?,
+            }
+            Ok(real)
         };
         let real = give().with_context(|| {
             format!(
@@ -77,16 +85,7 @@ impl ServiceUser {
 
     /// Gives the user a directory for a new backend. A directory with files is left alone: the agent refuses it.
     pub(crate) fn give_if_empty(&self, dir: &Path) -> anyhow::Result<()> {
-        let is_empty = match fs::read_dir(dir) {
-            Err(error) if error.kind() == ErrorKind::NotFound => {
-                fs::create_dir_all(dir).map(|()| true)
-            }
-            entries => entries.map(|entries| {
-                entries
-                    .flatten()
-                    .all(|entry| entry.file_name() == LOST_AND_FOUND)
-            }),
-        };
+        let is_empty = fs::create_dir_all(dir).and_then(|()| is_vacant(dir));
         match is_empty.with_context(|| format!("preparing {}", dir.display()))? {
             true => self.give(dir),
             false => Ok(()),

@@ -50,6 +50,17 @@ pub(crate) enum ModeArgument {
     Mixed,
 }
 
+/// Refuses a URL, which would become a directory on the system disk.
+fn parse_local_dir(text: &str) -> Result<PathBuf, ParseError> {
+    match qsfs_agent::internal::is_remote_address(text) {
+        true => Err(ParseError::new(
+            "a 0-db stores its data in a directory of this machine, not in a bucket or on another server; begin with \
+             ./ if the name of the directory has a colon",
+        )),
+        false => Ok(text.into()),
+    }
+}
+
 /// Address or Unix socket to listen on.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum ListenArgument {
@@ -88,7 +99,7 @@ pub(crate) struct ServeArguments {
     #[command(flatten)]
     metrics: MetricsArgument,
     /// Data directory; created if missing
-    #[arg(long, value_name = "DIR")]
+    #[arg(long, value_name = "DIR", value_parser = parse_local_dir)]
     data: PathBuf,
     /// Address or socket to listen on; may be repeated
     #[arg(

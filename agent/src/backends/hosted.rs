@@ -3,6 +3,8 @@
 //!
 //! ```text
 //! DIR/qsfs-backend.toml     cluster, location, node, namespace
+//! DIR/qsfs-rejoin.toml      the key of the disk, and the delay of deletions
+//! DIR/README.txt            what this is, for a stranger
 //! DIR/pieces/               files of the storage engine
 //! DIR/tails/                copies of the tails of volumes
 //! DIR/qsfs-label            the label of the cluster, encrypted
@@ -18,6 +20,7 @@
 //! pieces do not exist.
 
 use crate::AgentError;
+use crate::backends::notes::{self, BackendNotes};
 use crate::backends::problem::{BackendProblem, MarkerError};
 use crate::backends::store::{
     BackendStore, BackendStoreError, DamagedPiece, StoredKey, StoredKeyPage,
@@ -30,7 +33,9 @@ use nix::fcntl::{AtFlags, OFlag, openat};
 use nix::sys::stat::fstatat;
 use parking_lot::{Mutex, RwLock};
 use qsfs_disk::atomic_file::{self, FileMode};
+use qsfs_disk::internal::OwnerGuard;
 use qsfs_disk::media::DiskMedia;
+use qsfs_proto::api::Secret;
 use qsfs_proto::backoff::Backoff;
 use qsfs_tail::protocol::ReplicaError;
 use qsfs_tail::replica::{ReplicaLimits, ReplicaStore};
@@ -45,8 +50,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-const MARKER_FILE: &str = "qsfs-backend.toml";
-const PIECES_DIR: &str = "pieces";
+pub(super) const MARKER_FILE: &str = "qsfs-backend.toml";
+/// What is left if the process is killed while it writes the first marker.
+const UNFINISHED_MARKER_FILE: &str = "qsfs-backend.toml.new";
+pub(super) const PIECES_DIR: &str = "pieces";
 const TAILS_DIR: &str = "tails";
 /// Number of keys in one page of a scan.
 const SCAN_KEYS: usize = 1_000;
@@ -63,21 +70,23 @@ const HANGS_AFTER: Duration = Duration::from_secs(15);
 /// disk needs. A disk that takes even longer probably hangs.
 const START_MAX: Duration = Duration::from_secs(600);
 const START_MS_PER_GIB: u64 = 300;
+/// Time between two attempts to write the notes of a backend. Each attempt wakes the disk.
+const NOTES_PAUSE: Duration = Duration::from_secs(3_600);
 /// File for write tests in the directory of the backend.
 const PROBE_FILE: &str = "qsfs-probe";
 
 /// Content of the marker file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct BackendMarker {
-    cluster: ClusterId,
-    location: LocationName,
-    node: NodeName,
-    namespace: String,
+pub(super) struct BackendMarker {
+    pub(super) cluster: ClusterId,
+    pub(super) location: LocationName,
+    pub(super) node: NodeName,
+    pub(super) namespace: String,
 }
 
 impl BackendMarker {
-    fn of(config: &AgentConfig, backend: &HostedConfig) -> Self {
+    pub(super) fn of(config: &AgentConfig, backend: &HostedConfig) -> Self {
         Self {
             cluster: config.cluster,
             location: config.location.clone(),
@@ -86,7 +95,16 @@ impl BackendMarker {
         }
     }
 
-    fn read(dir: &Path) -> Result<Option<Self>, MarkerError> {
+    pub(super) fn write(&self, dir: &Path) -> Result<(), AgentError> {
+        let text = toml::to_string(self).expect("a marker is a plain table");
+        Ok(atomic_file::replace(
+            &dir.join(MARKER_FILE),
+            text.as_bytes(),
+            FileMode::Private,
+        )?)
+    }
+
+    pub(super) fn read(dir: &Path) -> Result<Option<Self>, MarkerError> {
         match fs::read_to_string(dir.join(MARKER_FILE)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             text => Ok(Some(toml::from_str(&text?)?)),
@@ -114,41 +132,19 @@ impl MarkerStamp {
     }
 }
 
-/// Checks that a directory can become this backend: it is missing, empty, or already has its marker. `join` calls this
-/// before it uses the token.
-pub(crate) fn check_dir(config: &AgentConfig, backend: &HostedConfig) -> Result<(), AgentError> {
-    let dir = &backend.dir;
+/// Whether a directory is missing, or has nothing that a new backend would have to respect.
+pub fn is_vacant(dir: &Path) -> io::Result<bool> {
     let mut entries = match fs::read_dir(dir) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-        other => other.map_err(AgentError::io("list", dir))?,
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(true),
+        other => other?,
     };
-    let marker = BackendMarker::read(dir).map_err(|error| AgentError::Config {
-        path: dir.join(MARKER_FILE),
-        reason: error.to_string(),
-    })?;
-    match marker {
-        Some(marker) if marker == BackendMarker::of(config, backend) => Ok(()),
-        Some(marker) if marker.cluster != config.cluster => Err(AgentError::OtherCluster {
-            path: dir.clone(),
-            found: marker.cluster.to_string(),
-            wanted: config.cluster.to_string(),
-        }),
-        Some(marker) => Err(AgentError::BackendTaken {
-            path: dir.clone(),
-            owner: format!("{}/{} ({})", marker.location, marker.node, marker.namespace),
-        }),
-        None if entries
-            .all(|entry| entry.is_ok_and(|entry| entry.file_name() == LOST_AND_FOUND)) =>
-        {
-            Ok(())
-        }
-        None => Err(AgentError::BackendNotEmpty(dir.clone())),
-    }
-}
-
-/// Returns the namespace in the marker of a directory, if the directory has a marker.
-pub(crate) fn marked_namespace(dir: &Path) -> Option<String> {
-    Some(BackendMarker::read(dir).ok()??.namespace)
+    let is_negligible = |entry: fs::DirEntry| {
+        let name = entry.file_name();
+        name == LOST_AND_FOUND
+            || name == UNFINISHED_MARKER_FILE
+            || notes::is_own_readme(&entry.path())
+    };
+    Ok(entries.all(|entry| entry.is_ok_and(is_negligible)))
 }
 
 /// Creates the directory, its marker and its namespace, as far as they do not exist.
@@ -159,10 +155,7 @@ pub(crate) fn create(
 ) -> Result<(), AgentError> {
     let dir = &backend.dir;
     fs::create_dir_all(dir).map_err(AgentError::io("create directory", dir))?;
-    let marker =
-        toml::to_string(&BackendMarker::of(config, backend)).expect("a marker is a plain table");
-    let path = dir.join(MARKER_FILE);
-    atomic_file::replace(&path, marker.as_bytes(), FileMode::Private)?;
+    BackendMarker::of(config, backend).write(dir)?;
     let options = NamespaceOptions {
         settings: NamespaceSettings {
             mode: Mode::User,
@@ -212,6 +205,17 @@ pub(crate) struct HostedBackend {
     is_in_doubt: AtomicBool,
     /// Until when the first attempt to open the namespace counts as the start of the backend.
     starts_until: Instant,
+    /// The password and the capacity, which the namespace gets when it is opened. A disk that was taken over may have
+    /// others.
+    settings: Mutex<(Secret, u64)>,
+    /// What the notes on the disk should say.
+    notes: Mutex<BackendNotes>,
+    /// When to try again to write the notes. It is locked while they are written.
+    notes_due: Mutex<Option<Instant>>,
+    /// The key of the disk, once it is known to be stored there.
+    key: Mutex<Option<Secret>>,
+    /// Set while the namespace is open, for the case that root runs the agent of another user.
+    owner: Mutex<OwnerGuard>,
 }
 
 /// Schedule of the attempts to reopen the namespace and of the write tests.
@@ -252,7 +256,45 @@ impl HostedBackend {
             starts_until: Instant::now()
                 + START_MAX
                 + Duration::from_millis((backend.capacity_bytes >> 30) * START_MS_PER_GIB),
+            settings: Mutex::new((backend.password.clone(), backend.capacity_bytes)),
+            notes: Mutex::new(BackendNotes::of(config, backend)),
+            notes_due: Mutex::new(None),
+            key: Mutex::new(None),
+            owner: Mutex::default(),
         }
+    }
+
+    /// Follows a change of the agent's configuration. The disk is written in the background, because it may hang.
+    pub(crate) fn reconfigure(self: Arc<Self>, config: &AgentConfig, backend: &HostedConfig) {
+        *self.settings.lock() = (backend.password.clone(), backend.capacity_bytes);
+        let notes = BackendNotes::of(config, backend);
+        if std::mem::replace(&mut *self.notes.lock(), notes.clone()) != notes {
+            std::thread::spawn(move || self.check_marker().map(|()| self.write_notes()));
+        }
+    }
+
+    /// The key of the disk. It is `None` until the key was read from the disk or stored there.
+    pub(crate) fn key(&self) -> Option<Secret> {
+        self.key.lock().clone()
+    }
+
+    fn write_notes(&self) {
+        let mut due = self.notes_due.lock();
+        let notes = self.notes.lock().clone();
+        *due = match notes.write(&self.dir) {
+            Ok(key) => {
+                *self.key.lock() = Some(key);
+                None
+            }
+            Err(error) => {
+                tracing::warn!(
+                    dir = %self.dir.display(),
+                    %error,
+                    "cannot store the key and the delay of deletions on the disk; the backend works without them"
+                );
+                Some(Instant::now() + NOTES_PAUSE)
+            }
+        };
     }
 
     /// Returns the usage of a healthy backend. Closes the namespace when the disk fails and reopens it when the disk
@@ -309,6 +351,8 @@ impl HostedBackend {
                 ReplicaLimits::default(),
             );
             *self.tails.write() = tails.map(Arc::new);
+            *self.owner.lock() = OwnerGuard::beside(&self.dir.join(MARKER_FILE));
+            self.write_notes();
         }
         *self.opened.write() = reopened;
         usage
@@ -334,6 +378,10 @@ impl HostedBackend {
         }
         if let Some(error) = &disk.write_error {
             return Err(error.clone());
+        }
+        let notes_due = self.notes_due.try_lock().and_then(|due| *due);
+        if notes_due.is_some_and(|due| due <= Instant::now()) {
+            self.write_notes();
         }
         if disk.reopen_at.elapsed() > REOPEN_PAUSE_MAX {
             disk.backoff.reset();
@@ -388,6 +436,7 @@ impl HostedBackend {
         let was_open = opened.is_ok();
         *opened = Err(problem.clone());
         drop(opened);
+        *self.owner.lock() = OwnerGuard::default();
         if !was_open {
             return;
         }
@@ -433,12 +482,25 @@ impl HostedBackend {
             tracing::debug!(dir = %pieces.display(), %error, "cannot drop cached pages before the backend is opened");
         }
         let options = NamespaceOptions::existing(&self.marker.namespace, pieces);
-        self.engine
+        let namespace = self
+            .engine
             .add_namespace(options)
             .map_err(|error| match error {
                 EngineError::Gone { .. } => BackendProblem::DirectoryGone(self.dir.clone()),
                 other => other.into(),
-            })
+            })?;
+        let (Secret(password), maxsize_bytes) = self.settings.lock().clone();
+        let wanted = NamespaceSettings {
+            password: Some(password),
+            maxsize_bytes,
+            ..namespace.settings()
+        };
+        if wanted != namespace.settings()
+            && let Err(error) = namespace.change_settings(|settings| *settings = wanted)
+        {
+            tracing::warn!(dir = %self.dir.display(), %error, "cannot store the capacity and password of the backend");
+        }
+        Ok(namespace)
     }
 
     /// Returns the path of the cluster's label, or `None` while the disk of this backend is missing.

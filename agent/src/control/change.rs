@@ -1,18 +1,20 @@
 //! Checks a change of a running agent, and carries it out on the disks and in metad.
 //!
-//! The caller saves the new configuration afterwards, and opens a new backend only then. So a backend that a crash
-//! leaves behind is empty, and the same command completes it.
+//! The caller saves the new configuration afterwards, and opens a new backend only then. So the same command
+//! completes a change that a crash has interrupted.
 
 use super::AgentChange;
+use crate::backends::returning::ReturningDisk;
 use crate::backends::{disks, hosted};
 use crate::config::{AgentConfig, HostedConfig};
 use crate::join::{absolute, check_bind, new_backend, register_backends};
+use crate::metad::claims::Claimant;
 use crate::{AgentError, BackendSpec};
-use qsfs_proto::api::{Intent, Mutation};
-use qsfs_proto::client::MetadClient;
+use qsfs_proto::api::{Backend, Intent, Mutation};
 use qsfs_proto::units;
 use qsfs_zdb::engine::{Engine, EngineError};
-use qsfs_zstor::id::{AgentId, BackendId};
+use qsfs_zstor::id::BackendId;
+use std::collections::BTreeSet;
 use std::fmt::Write as _;
 use std::net::SocketAddr;
 use std::path::Path;
@@ -26,6 +28,10 @@ pub(crate) struct PlannedChange {
     pub(crate) text: String,
     engine: Arc<Engine>,
     apply: bool,
+    /// The backends of the cluster.
+    known: Vec<Backend>,
+    /// The disk that is attached and the backend that it has been, if this agent takes that backend over.
+    returning: Option<(ReturningDisk, Backend)>,
 }
 
 fn refuse<T>(text: String) -> Result<T, AgentError> {
@@ -42,10 +48,10 @@ fn disk_error(dir: &Path) -> impl FnOnce(EngineError) -> AgentError {
 /// Plans a change. With `apply` it also carries the change out, but does not save the configuration.
 pub(crate) async fn prepare(
     (change, apply): (&AgentChange, bool),
-    (agent, config): (AgentId, &AgentConfig),
+    own: Claimant<'_>,
     engine: &Arc<Engine>,
-    client: &MetadClient,
 ) -> Result<PlannedChange, AgentError> {
+    let Claimant { client, agent, .. } = own;
     // The delay protects against metad, so it is changed without metad.
     let needs_metad = !matches!(change, AgentChange::SetDeleteDelay { .. });
     let known = match needs_metad {
@@ -53,7 +59,7 @@ pub(crate) async fn prepare(
         true => client.backends().await?,
         false => Vec::new(),
     };
-    let mut config = config.clone();
+    let mut config = own.config.clone();
     config.backend.retain(|own| {
         !known
             .iter()
@@ -64,12 +70,26 @@ pub(crate) async fn prepare(
         text: String::new(),
         engine: Arc::clone(engine),
         apply,
+        known,
+        returning: None,
     };
     let wanted = change.clone();
     let planned = tokio::task::spawn_blocking(move || planned.on_this_machine(&wanted)).await;
     let mut planned = planned.map_err(|error| AgentError::Change(error.to_string()))??;
     if apply && needs_metad {
-        register_backends(&mut planned.config, client, agent).await?;
+        for backend in &own.config.backend {
+            // The agent may have got another certificate since its last claims. If a claim is needed and fails, metad
+            // refuses the change below.
+            drop(own.renew(backend, None).await);
+        }
+        if let Some(((disk, former), new)) = planned
+            .returning
+            .as_ref()
+            .zip(planned.config.backend.last())
+        {
+            disk.take_over(former, own, new).await?;
+        }
+        register_backends(&mut planned.config, client, agent, &BTreeSet::new()).await?;
         if let AgentChange::Attach {
             replaces: Some(backend),
             ..
@@ -151,22 +171,23 @@ impl PlannedChange {
             );
         }
         let mut new = new_backend(spec, spec.dir.clone());
-        // Reuse the namespace if an interrupted attach has left its marker.
-        new.namespace = hosted::marked_namespace(&spec.dir).unwrap_or(new.namespace);
-        let own = &self.config.backend;
-        let in_use = own.iter().find(|own| own.namespace == new.namespace);
-        let former = own
-            .iter()
-            .rfind(|own| own.dir == new.dir)
-            .filter(|own| own.id != replaces);
-        if let Some(id) = in_use.or(former).and_then(|own| own.id) {
-            return refuse(format!(
-                "{dir} is the directory of backend {id}; once a new disk is mounted there, use `qsfs backend replace \
-                 {id}`"
-            ));
+        let disk = ReturningDisk::inspect(self.config.cluster, &spec.dir)?;
+        self.check_not_own(&spec.dir, disk.as_ref(), replaces)?;
+        if let Some(disk) = disk {
+            // With a delay of deletions, this agent keeps a backend open that was retired or taken over.
+            match self.engine.namespace(disk.namespace()) {
+                Some(_) if self.apply => self
+                    .engine
+                    .close_namespace(disk.namespace())
+                    .map_err(disk_error(&new.dir))?,
+                Some(_) => {}
+                None => disk.check_unused()?,
+            }
+            let (former, fate) = disk.plan(&self.known, &mut self.config, &mut new)?;
+            let _ = write!(text, "\n{fate}");
+            self.returning = former.map(|former| (disk, former));
         }
-        hosted::check_dir(&self.config, &new)?;
-        if self.apply {
+        if self.apply && self.returning.is_none() {
             hosted::create(&self.engine, &self.config, &new)?;
             self.engine
                 .close_namespace(&new.namespace)
@@ -174,6 +195,38 @@ impl PlannedChange {
         }
         self.config.backend.push(new);
         Ok(text)
+    }
+
+    /// Refuses the directory of a backend that this agent has already, and a copy of it.
+    fn check_not_own(
+        &self,
+        dir: &Path,
+        disk: Option<&ReturningDisk>,
+        replaces: Option<BackendId>,
+    ) -> Result<(), AgentError> {
+        let own = &self.config.backend;
+        let in_use = own
+            .iter()
+            .find(|own| disk.is_some_and(|disk| own.namespace == disk.namespace()));
+        let former = own
+            .iter()
+            .rfind(|own| own.dir == dir)
+            .filter(|own| own.id != replaces);
+        let Some((Some(id), own_dir)) = in_use.or(former).map(|own| (own.id, &own.dir)) else {
+            return Ok(());
+        };
+        let shown = dir.display();
+        refuse(match own_dir == dir {
+            true => format!(
+                "{shown} is the directory of backend {id}; once a new disk is mounted there, use `qsfs backend replace \
+                 {id}`"
+            ),
+            false => format!(
+                "{shown} is backend {id} of this agent or a copy of it, which is not a second backend; to use it, \
+                 mount it at {}",
+                own_dir.display()
+            ),
+        })
     }
 
     fn resize(&mut self, id: BackendId, capacity_bytes: u64) -> Result<String, AgentError> {

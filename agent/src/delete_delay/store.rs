@@ -54,6 +54,10 @@ impl BackendStore for DelayingStore {
         self.inner.get(key).await
     }
 
+    async fn value_bytes(&self, key: &[u8]) -> Result<Option<u64>, BackendStoreError> {
+        self.inner.value_bytes(key).await
+    }
+
     async fn set(&self, key: &[u8], value: Bytes) -> Result<(), BackendStoreError> {
         let mut entry = self.entry(key).await?;
         if self.delay.delay_ms() > 0

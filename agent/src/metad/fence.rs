@@ -4,7 +4,7 @@
 use crate::AgentError;
 use crate::metad::retention::RetentionMemory;
 use qsfs_disk::atomic_file::{self, FileMode};
-use qsfs_proto::api::ProcessReport;
+use qsfs_proto::api::{MetadError, ProcessReport};
 use qsfs_proto::client::MetadClient;
 use qsfs_proto::process::{self, AGENT_REPORT_INTERVAL};
 use qsfs_proto::ticks::next_tick;
@@ -14,6 +14,22 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use tokio::sync::watch;
 
+const NAMES_FILE: &str = "fenced-clients";
+
+/// Saves the names for a new agent, which may serve the data of its disks before it reaches metad again.
+pub(crate) async fn fetch_names(data: &Path, client: &MetadClient) -> Result<(), AgentError> {
+    let names = match client.report(process::report()).await {
+        // An older metad refuses the report, and has no fences.
+        Err(MetadError::Invalid(_)) => return Ok(()),
+        names => names?.join("\n"),
+    };
+    Ok(atomic_file::replace(
+        &data.join(NAMES_FILE),
+        names.as_bytes(),
+        FileMode::Private,
+    )?)
+}
+
 /// The names of the fenced clients, and the file that stores them, one per line.
 pub(crate) struct FencedClients {
     path: PathBuf,
@@ -22,7 +38,7 @@ pub(crate) struct FencedClients {
 
 impl FencedClients {
     pub(crate) fn load(data: &Path) -> Result<Self, AgentError> {
-        let path = data.join("fenced-clients");
+        let path = data.join(NAMES_FILE);
         let bytes = match std::fs::read(&path) {
             Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
             read => read.map_err(AgentError::io("read", &path))?,

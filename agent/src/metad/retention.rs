@@ -20,6 +20,13 @@ const LOST_AFTER: Duration = Duration::from_secs(15 * 60);
 /// How long a request for the label waits for metad.
 const PATIENCE: Duration = Duration::from_secs(3);
 
+const ANSWER_FILE: &str = "has-retention";
+
+/// Protects the label until metad says otherwise. A new agent needs this if its disks have a label already.
+pub(crate) fn assume_retention(data: &Path) -> Result<(), atomic_file::ReplaceError> {
+    atomic_file::replace(&data.join(ANSWER_FILE), b"yes\n", FileMode::Private)
+}
+
 /// The label is not handed out.
 #[derive(Debug, thiserror::Error)]
 #[error(
@@ -52,7 +59,7 @@ pub(crate) struct RetentionMemory {
 
 impl RetentionMemory {
     pub(crate) fn load(data: &Path, client: MetadClient) -> Self {
-        let path = data.join("has-retention");
+        let path = data.join(ANSWER_FILE);
         let has_retention = match std::fs::read(&path) {
             Ok(text) => text != b"no\n",
             Err(error) => error.kind() != ErrorKind::NotFound,

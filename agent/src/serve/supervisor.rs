@@ -8,14 +8,16 @@ use crate::backends::{OwnBackend, disks};
 use crate::config::{AgentConfig, AgentDir};
 use crate::control::change::{self, PlannedChange};
 use crate::control::{ChangeRequest, ControlSocket};
+use crate::metad::claims::Claimant;
 use crate::metad::endpoints::EndpointRefresh;
-use crate::metad::registration::keep_registered;
+use crate::metad::registration::{Registration, RegistrationChange};
 use qsfs_proto::api::Intent;
 use qsfs_proto::client::MetadClient;
 use qsfs_proto::process;
 use qsfs_proto::ticks::next_tick;
 use qsfs_zdb::engine::Engine;
 use qsfs_zstor::id::{AgentId, BackendId};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Notify;
@@ -35,14 +37,16 @@ pub(super) struct Supervisor {
     pub(super) stores: Arc<BackendStores>,
     pub(super) backends: Vec<OwnBackend>,
     pub(super) renewed: Arc<Notify>,
+    /// The backends of the configuration that another agent has taken over.
+    pub(super) superseded: BTreeSet<BackendId>,
 }
 
 /// Why the tasks are stopped.
 enum Interruption {
     Change(ChangeRequest, Box<PlannedChange>),
     Retired(BackendId),
-    /// metad has assigned new ids, or the agent stops (`None`).
-    Registered(Option<Box<AgentConfig>>),
+    Registered(RegistrationChange),
+    Stop,
 }
 
 impl Supervisor {
@@ -56,11 +60,17 @@ impl Supervisor {
         while self.config.listen == listen {
             let pause = stop.child_token();
             let mut tasks = self.start_tasks(&pause);
-            let registering =
-                keep_registered(self.client.clone(), self.config.clone(), stop.clone());
+            let registration = Registration {
+                client: self.client.clone(),
+                config: self.config.clone(),
+                data: self.data.path().to_owned(),
+                stores: Arc::clone(&self.stores),
+                superseded: self.superseded.clone(),
+            };
             let next = tokio::select! {
                 change = self.next_change(&control) => change,
-                config = registering => Interruption::Registered(config.map(Box::new)),
+                change = registration.run() => Interruption::Registered(change),
+                () = stop.cancelled() => Interruption::Stop,
             };
             pause.cancel();
             while tasks.join_next().await.is_some() {}
@@ -69,8 +79,15 @@ impl Supervisor {
                     request.answer(self.adopt(*planned)).await
                 }
                 Interruption::Retired(id) => self.close(id),
-                Interruption::Registered(None) => return None,
-                Interruption::Registered(Some(registered)) => {
+                Interruption::Stop => return None,
+                // A backend that was given back must be opened again.
+                Interruption::Registered(RegistrationChange::Superseded(ids))
+                    if !self.superseded.is_subset(&ids) =>
+                {
+                    break;
+                }
+                Interruption::Registered(RegistrationChange::Superseded(ids)) => self.give_up(ids),
+                Interruption::Registered(RegistrationChange::NewIds(registered)) => {
                     tracing::warn!(
                         "metad did not know this agent, probably because the cluster was restored from an older \
                          backup; the agent was registered again and has new ids"
@@ -117,8 +134,17 @@ impl Supervisor {
                 id = self.next_retired() => return Interruption::Retired(id),
             };
             let wanted = (&request.change, request.apply);
-            let own = (self.agent, &self.config);
-            match change::prepare(wanted, own, &self.engine, &self.client).await {
+            let mut config = self.config.clone();
+            config
+                .backend
+                .retain(|own| own.id.is_none_or(|id| !self.superseded.contains(&id)));
+            let own = Claimant {
+                client: &self.client,
+                agent: self.agent,
+                config: &config,
+                data: self.data.path(),
+            };
+            match change::prepare(wanted, own, &self.engine).await {
                 Ok(planned) if request.apply => {
                     return Interruption::Change(request, Box::new(planned));
                 }
@@ -147,15 +173,41 @@ impl Supervisor {
         }
     }
 
-    /// Closes a retired backend, so that its disk can be unmounted.
-    fn close(&mut self, id: BackendId) {
+    /// Stops working with the backends that another agent has taken over. They stay in the configuration, so that a
+    /// cluster that is recovered later finds them.
+    fn give_up(&mut self, superseded: BTreeSet<BackendId>) {
+        for id in &superseded - &self.superseded {
+            tracing::warn!(
+                backend = %id,
+                "another agent has taken this backend over, so this agent does not use its directory any more"
+            );
+            // metad may be in hostile hands, so with a delay the pieces stay readable.
+            match self.config.delete_delay_s {
+                0 => self.close(id),
+                _ => self.forget(id),
+            }
+        }
+        self.superseded = superseded;
+    }
+
+    /// Ends the reports, scrubs and jobs of a backend.
+    fn forget(&mut self, id: BackendId) {
         self.backends.retain(|backend| backend.id != id);
         self.stores.forget(id);
         crate::backends::clear_gauges();
+    }
+
+    /// Closes a backend, so that its disk can be unmounted.
+    fn close(&mut self, id: BackendId) {
+        self.forget(id);
+        let own = self.config.backend.iter().find(|own| own.id == Some(id));
         let listed = self.stores.listed();
-        if let Some(backend) = listed.iter().find(|backend| backend.id == id) {
+        let listed = listed.iter().find(|backend| backend.id == id);
+        let namespace = own
+            .map(|own| &own.namespace)
+            .or(listed.map(|backend| &backend.address.namespace));
+        if let Some(namespace) = namespace.cloned() {
             let engine = Arc::clone(&self.engine);
-            let namespace = backend.address.namespace.clone();
             // Do not wait for the namespace to close, because its disk may hang. The namespace on a dead disk is closed
             // already.
             tokio::task::spawn_blocking(move || engine.close_namespace(&namespace));
@@ -167,6 +219,8 @@ impl Supervisor {
             planned.config.metad = saved.metad;
         }
         self.data.save(&planned.config)?;
+        // The new configuration has none of the backends that another agent has taken over.
+        self.superseded.clear();
         self.config = planned.config;
         self.stores
             .delay

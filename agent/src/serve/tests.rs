@@ -2,6 +2,8 @@
 #![expect(clippy::unwrap_used, reason = "tests")]
 use super::*;
 use crate::backends::hosted;
+use crate::backends::notes::RejoinFile;
+use crate::backends::returning::ReturningDisk;
 use crate::config::{CONFIG_VERSION, HostedConfig};
 use crate::testing::{MetadLink, encode};
 use qsfs_proto::api::{
@@ -55,7 +57,6 @@ impl Node {
         };
         let engine = Engine::open(EngineOptions::default()).unwrap();
         for backend in &config.backend {
-            hosted::check_dir(&config, backend).unwrap();
             hosted::create(&engine, &config, backend).unwrap();
         }
         engine.close();
@@ -499,24 +500,59 @@ async fn an_agent_that_stops_during_rebuilds_leaves_a_consistent_state() {
 }
 
 #[test]
-fn a_directory_with_other_files_or_of_another_agent_is_refused() {
+fn a_directory_with_other_files_or_of_another_cluster_is_refused() {
     let node = Node::new(1);
-    let mut config = node.config.clone();
-    let backend = config.backend[0].clone();
-    hosted::check_dir(&config, &backend).unwrap();
-    config.node = "n2".parse().unwrap();
+    let dir = node.dir(0);
+    let inspect = || ReturningDisk::inspect(node.config.cluster, &dir);
+    assert_eq!(inspect().unwrap().unwrap().delete_delay_s, 0);
+    // An older version has left only this sign of its delay.
+    std::fs::write(dir.join("qsfs-label.until-2026-12-20T140312Z"), "").unwrap();
+    assert_eq!(inspect().unwrap().unwrap().delete_delay_s, 7 * 86_400);
     assert!(matches!(
-        hosted::check_dir(&config, &backend),
-        Err(AgentError::BackendTaken { .. })
-    ));
-    config.cluster = ClusterId::from_bytes([4; 16]);
-    assert!(matches!(
-        hosted::check_dir(&config, &backend),
+        ReturningDisk::inspect(ClusterId::from_bytes([4; 16]), &dir),
         Err(AgentError::OtherCluster { .. })
     ));
-    std::fs::remove_file(backend.dir.join("qsfs-backend.toml")).unwrap();
-    assert!(matches!(
-        hosted::check_dir(&config, &backend),
-        Err(AgentError::BackendNotEmpty(_))
-    ));
+    std::fs::remove_file(dir.join("qsfs-backend.toml")).unwrap();
+    assert!(matches!(inspect(), Err(AgentError::BackendNotEmpty(_))));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_backend_gets_its_notes_at_the_start_and_works_without_them() {
+    let mut node = Node::new(3);
+    node.config.delete_delay_s = 60;
+    std::fs::write(node.dir(1).join("README.txt"), "bought in May").unwrap();
+    for name in ["README.txt", "qsfs-rejoin.toml"] {
+        std::fs::create_dir(node.dir(2).join(name)).unwrap();
+    }
+    node.start();
+    node.settings().await;
+    for backend in 0..3 {
+        node.facts(backend, |facts| facts.healthy).await;
+    }
+    node.stop().await;
+    let readme = |backend| std::fs::read_to_string(node.dir(backend).join("README.txt")).unwrap();
+    let text = readme(0);
+    let lines = format!(
+        "\nCluster: {}\nBackend: 0\nLocation: loc1\nMachine: n1\nDirectory: {}\n",
+        node.config.cluster,
+        node.dir(0).display()
+    );
+    assert!(
+        text.contains(&lines) && text.contains("qsfs extract --kit"),
+        "{text}"
+    );
+    assert_eq!(readme(1), "bought in May");
+    assert_eq!(
+        RejoinFile::read(&node.dir(1))
+            .unwrap()
+            .unwrap()
+            .delete_delay_s,
+        60
+    );
+    // A directory in which only the README of a former backend is left counts as empty.
+    let emptied = tempfile::tempdir().unwrap();
+    for (text, is_vacant) in [(text, true), (readme(1), false)] {
+        std::fs::write(emptied.path().join("README.txt"), text).unwrap();
+        assert_eq!(hosted::is_vacant(emptied.path()).unwrap(), is_vacant);
+    }
 }

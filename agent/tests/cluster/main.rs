@@ -493,13 +493,14 @@ async fn a_refused_join_names_the_reason_and_uses_no_token() {
         matches!(&again, AgentError::Metad(error) if error.to_string().contains("token refused")),
         "{again}"
     );
+    let running = Agent::serve(home.path(), fake, "n1", joined).await;
     let mut taken = options(home.path(), token(), "n3", 1);
     taken.backends = with(token()).backends;
     assert!(matches!(
         refused(taken).await,
         AgentError::BackendTaken { .. }
     ));
-    assert_eq!(joined.backends, [BackendId(1)]);
+    assert_eq!(running.stop().await.backends, [BackendId(1)]);
     let missing = serve(
         AgentServeOptions {
             data: home.path().join("no"),

@@ -27,7 +27,7 @@ pub(crate) struct ImportArguments {
     #[arg(value_name = "ADDRESS:PORT|unix:PATH")]
     source: ListenArgument,
     /// Data directory to copy to; it must be new, or hold an earlier import from the same source
-    #[arg(long, value_name = "DIR")]
+    #[arg(long, value_name = "DIR", value_parser = super::parse_local_dir)]
     data: PathBuf,
     /// File with the admin password of the source, if it has one; only the admin can read the passwords of
     /// namespaces

@@ -102,8 +102,10 @@ page access 'part4 --kit photos.kit' 'part4 --kit combined.kit'
 
 backend_of_n3() { qsfs backend list --json | jq -r ".backends[] | select(.node == \"n3\") | .id" | sort -n | sed -n "$1p"; }
 export retired=0
-# `recover/` rebuilds a cluster from a former label.
-page storage '--backend /disks/a=4TiB' '--backend disks/a=1GiB --data n3 --no-serve
+# `recover/` rebuilds a cluster from a former label, and `reinstall.rs` gives disks to new agents.
+page storage 'qsfs --local-admin heal away' : 'qsfs backend attach /mnt/a' : \
+  'qsfs agent join --token-file agent.token --name nas' : '/disks/a=4TiB --backend /disks/b' '' \
+  '--backend /disks/a=4TiB' '--backend disks/a=1GiB --data n3 --no-serve
    qsfs agent serve --data "$PWD/n3" & agent=$!; trap "kill $agent; wait" EXIT
    eventually qsfs agent set-delete-delay off --data n3' \
   10.0.0.3:7410 "$n3" 10.0.0.14:7410 "localhost:${n3##*:}" \
@@ -113,8 +115,9 @@ page storage '--backend /disks/a=4TiB' '--backend disks/a=1GiB --data n3 --no-se
   'retired=$((retired + 1)); eventually qsfs --local-admin backend retire "$(backend_of_n3 $retired)"' \
   'set-delete-delay 7d' 'set-delete-delay --data n3 7d' set-address 'set-address --data n3' \
   'qsfs recover' : 'qsfs agent serve --advertise' :
-# `metad_members.rs` moves a node to another address.
-page metadata-nodes m2 metad-3 '10.0.1.4:7400 --data /var/lib/qsfs/metad' "$m4 --data m4 --no-serve" \
+# `metad_members.rs` moves a node to another address, and `reinstall.rs` installs one anew.
+page metadata-nodes 'qsfs --local-admin metad remove nas' : 'qsfs metad join --token-file metad.token --name nas' : \
+  m2 metad-3 '10.0.1.4:7400 --data /var/lib/qsfs/metad' "$m4 --data m4 --no-serve" \
   /var/lib/qsfs/metad dev/metad-1/data /backup/ backup/ 'NAME --kit FILE' 'photos --kit moved.kit' \
   'qsfs --local-admin metad set-address' :
 qsfs umount m/photos

@@ -1,0 +1,132 @@
+//! Finds the shards that are missing on a disk that was taken over. The disk may be an old copy of the backend, and
+//! the next scrub would take days to notice that.
+//!
+//! Only the index of the backend is asked, so no piece is read. The file `unchecked-ID` in the data directory makes the
+//! check begin again after a restart.
+
+use crate::AgentError;
+use crate::backends::store::{BackendStore, BackendStoreError};
+use crate::metad::MetadApi;
+use qsfs_disk::atomic_file::{self, FileMode};
+use qsfs_proto::api::{MetadError, ShardReport};
+use qsfs_proto::backoff::Backoff;
+use qsfs_zstor::codec::Stripe;
+use qsfs_zstor::id::{BackendId, DatafileId, VolumeId};
+use qsfs_zstor::record::{EncodingRecord, ShardState};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// Number of records in one page from metad.
+const PAGE_RECORDS: u32 = 256;
+/// First and longest pause while metad or the backend does not answer.
+const PAUSE_MIN: Duration = Duration::from_millis(500);
+const PAUSE_MAX: Duration = Duration::from_secs(60);
+
+/// Why a page was not checked.
+#[derive(Debug, thiserror::Error)]
+enum PresenceError {
+    #[error(transparent)]
+    Store(#[from] BackendStoreError),
+    #[error(transparent)]
+    Metad(#[from] MetadError),
+}
+
+fn request_path(data: &Path, backend: BackendId) -> PathBuf {
+    data.join(format!("unchecked-{backend}"))
+}
+
+/// Makes the agent check a backend when it next opens it.
+pub(crate) fn request(data: &Path, backend: BackendId) -> Result<(), AgentError> {
+    Ok(atomic_file::replace(
+        &request_path(data, backend),
+        b"",
+        FileMode::Private,
+    )?)
+}
+
+/// The check of one backend.
+pub(crate) struct PresenceCheck {
+    pub(crate) backend: BackendId,
+    pub(crate) cluster: Arc<dyn MetadApi>,
+    pub(crate) store: Arc<dyn BackendStore>,
+}
+
+impl PresenceCheck {
+    /// Checks the backend if that was requested.
+    pub(crate) async fn run(self, data: PathBuf) {
+        let request = request_path(&data, self.backend);
+        if !request.exists() {
+            return;
+        }
+        let mut backoff = Backoff::new(PAUSE_MIN, PAUSE_MAX);
+        let mut after = (VolumeId::from_bytes([0; 16]), DatafileId(0));
+        let mut missing = 0;
+        loop {
+            match self.check_page(after).await {
+                Ok(Some((last, found))) => {
+                    after = last;
+                    missing += found;
+                    backoff.reset();
+                }
+                Ok(None) => break,
+                Err(error) => {
+                    tracing::debug!(backend = %self.backend, %error, "the check for missing shards waits");
+                    tokio::time::sleep(backoff.next_pause()).await;
+                }
+            }
+        }
+        tracing::info!(backend = %self.backend, missing, "checked which shards the disk has");
+        // If the file stays, the check is only repeated.
+        drop(std::fs::remove_file(request));
+    }
+
+    /// Reports the missing shards of the next page. Returns its last record and their number, or `None` at the end.
+    async fn check_page(
+        &self,
+        after: (VolumeId, DatafileId),
+    ) -> Result<Option<((VolumeId, DatafileId), usize)>, PresenceError> {
+        let page = self
+            .cluster
+            .backend_shards(self.backend, after, PAGE_RECORDS)
+            .await?;
+        let mut reports = Vec::new();
+        for (record, shard) in &page {
+            if !self.has_shard(record, *shard).await? {
+                reports.push(ShardReport {
+                    volume: record.volume,
+                    datafile: record.datafile,
+                    shard: *shard,
+                    backend: self.backend,
+                    state: ShardState::Missing,
+                    by_scrub: true,
+                });
+            }
+        }
+        let missing = reports.len();
+        if missing > 0 {
+            // metad ignores the report of a shard that has moved meanwhile.
+            self.cluster.report_shards(reports).await?;
+        }
+        Ok(page
+            .last()
+            .map(|(last, _)| ((last.volume, last.datafile), missing)))
+    }
+
+    async fn has_shard(
+        &self,
+        record: &EncodingRecord,
+        shard: u32,
+    ) -> Result<bool, BackendStoreError> {
+        // An invalid record says nothing about the disk.
+        let Ok(stripe) = Stripe::of(record) else {
+            return Ok(true);
+        };
+        for key in stripe.shard_keys(shard) {
+            if self.store.value_bytes(&key.to_bytes()).await?.is_none() {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+}
