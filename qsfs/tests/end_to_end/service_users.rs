@@ -50,9 +50,9 @@ fn commands_of_root_leave_the_files_of_a_service_to_its_user() {
     test.shell("mkdir mnt client gateway shared && chmod 755 client gateway && chmod 1777 shared");
     test.run("volume create photos --policy 1+1 --kit ~/gateway/photos.kit");
     let token = test.0.qsfs.create_token("client");
-    let own_file = test.0.path("client/cluster.toml");
-    let client = test.0.qsfs.with_cluster(&own_file);
-    client.run(["client", "join", &token]).ok();
+    test.run(&format!(
+        "--cluster ~/client/cluster.toml client join {token}"
+    ));
     let mount = "mount photos ~/mnt --kit ~/gateway/photos.kit --state-dir ~/state";
     test.run(mount);
     test.run("umount ~/mnt");
@@ -73,7 +73,7 @@ fn commands_of_root_leave_the_files_of_a_service_to_its_user() {
     test.shell("echo text > mnt/file");
     test.run("umount ~/mnt");
     test.run("metad backup --data ~/m1 --to ~/backup");
-    client.run(["certificate", "renew"]).ok();
+    test.run("--cluster ~/client/cluster.toml certificate renew");
 
     eprintln!("-- a kit stays readable for its group, but a planted file gets no secret");
     test.shell("chgrp 65534 gateway/photos.kit && chmod 640 gateway/photos.kit");
