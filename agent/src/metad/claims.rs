@@ -1,6 +1,6 @@
 //! Proves to metad that this agent has the disks of its backends.
 //!
-//! The file `backend-claims.toml` in the data directory has the last accepted claim of each namespace. Its generation
+//! The file `claims.toml` in the data directory has the last accepted claim of each namespace. Its generation
 //! tells this installation from an earlier one that has a copy of the disk. Its key lets the agent replace or readdress
 //! a backend whose disk has died.
 
@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::path::Path;
 
-const CLAIMS_FILE: &str = "backend-claims.toml";
+const CLAIMS_FILE: &str = "claims.toml";
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct SavedClaim {

@@ -192,7 +192,9 @@ impl Registration {
                     knows_claims = false;
                     outcomes.should_repeat = true;
                 }
-                Some(Err(error @ (MetadError::Exists(_) | MetadError::Denied(_)))) => {
+                // Another agent serves the backend now. After a restore, this agent may still have the newer claim.
+                Some(Err(MetadError::Exists(_))) => outcomes.should_repeat = true,
+                Some(Err(error @ MetadError::Denied(_))) => {
                     tracing::warn!(backend = %listed.id, %error, "metad refuses this agent's claim of the backend");
                     outcomes.should_repeat = true;
                 }
