@@ -8,6 +8,7 @@
 pub mod atomic_file;
 mod compat;
 pub mod datafile;
+mod device;
 #[doc(hidden)]
 pub mod internal;
 pub mod media;

@@ -1,0 +1,188 @@
+//! Finds out what lies below a directory: the disks, and whether the filesystem keeps what was synced.
+//!
+//! Only `/proc` and `/sys` are read, because the services cannot see `/dev`. The device number of a file is not enough:
+//! each partition, logical volume and btrfs subvolume of one disk has its own.
+
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeSet;
+use std::fs::{self, File};
+use std::os::fd::AsRawFd as _;
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::LazyLock;
+
+/// The FUSE filesystems that pass `fsync` on to their storage. For all others, the kernel reports success even if they
+/// do not implement it, and those for cloud storage send a file only after it is closed.
+const SYNCING_FUSE_TYPES: [&str; 12] = [
+    "bindfs",
+    "ceph",
+    "ceph-fuse",
+    "encfs",
+    "fuse-overlayfs",
+    "glusterfs",
+    "gocryptfs",
+    "juicefs",
+    "mergerfs",
+    "mfs",
+    "ntfs-3g",
+    "shfs",
+];
+/// The filesystems that exist only in memory.
+const MEMORY_TYPES: [&str; 4] = ["devtmpfs", "ramfs", "rootfs", "tmpfs"];
+/// The mount options with which ext4, btrfs, f2fs, cifs or overlayfs confirm an `fsync` before the data is durable.
+const UNSAFE_OPTIONS: [&str; 6] = [
+    "barrier=0",
+    "fsync=volatile",
+    "fsync_mode=nobarrier",
+    "nobarrier",
+    "nostrictsync",
+    "volatile",
+];
+/// Maximum number of block devices that are followed downwards, as from LVM over LUKS over RAID to a disk.
+const LAYERS_MAX: usize = 16;
+
+/// Tells this running kernel from all others. Containers on one machine have the same.
+static KERNEL_ID: LazyLock<String> = LazyLock::new(|| {
+    let boot_id = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
+    let own = || format!("{:08x}", rand::random::<u32>());
+    boot_id.get(..8).map_or_else(own, str::to_owned)
+});
+
+/// What a directory is stored on.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct DirectoryDevice {
+    /// The disks, each as `KERNEL/NAME`, so that the same name on two machines differs. A filesystem whose disks cannot
+    /// be seen counts as one disk. The list is empty if nothing is known.
+    pub disks: Vec<String>,
+    /// The type of the filesystem, such as `fuse.rclone`, if it may lose what was synced.
+    pub unsafe_filesystem: Option<String>,
+}
+
+impl DirectoryDevice {
+    /// Examines a directory, or the place where it would be created. Blocks while its filesystem hangs.
+    pub fn of(dir: &Path) -> Self {
+        let Some(mount) = MountLine::of(dir) else {
+            return Self::default();
+        };
+        let names = mount.disk_names(Path::new("/sys")).into_iter();
+        Self {
+            disks: names.map(|name| format!("{}/{name}", *KERNEL_ID)).collect(),
+            unsafe_filesystem: mount.unsafe_filesystem(),
+        }
+    }
+}
+
+/// The line of `/proc/self/mountinfo` about one mount.
+#[derive(Debug)]
+struct MountLine {
+    /// `MAJOR:MINOR` of the filesystem. The subvolumes of a btrfs have the same.
+    number: String,
+    kind: String,
+    source: String,
+    options: String,
+}
+
+impl MountLine {
+    fn of(dir: &Path) -> Option<Self> {
+        let open = |dir| {
+            let mut options = File::options();
+            options.read(true).custom_flags(libc::O_PATH).open(dir).ok()
+        };
+        let handle = std::path::absolute(dir).ok()?.ancestors().find_map(open)?;
+        let info = fs::read_to_string(format!("/proc/self/fdinfo/{}", handle.as_raw_fd())).ok()?;
+        let id = info.lines().find_map(|line| line.strip_prefix("mnt_id:"))?;
+        let table = fs::read("/proc/self/mountinfo").ok()?;
+        let table = String::from_utf8_lossy(&table);
+        let is_wanted = |line: &&str| line.split(' ').next() == Some(id.trim());
+        Self::parse(table.lines().find(is_wanted)?)
+    }
+
+    /// Parses `ID PARENT MAJOR:MINOR ROOT MOUNT-POINT OPTIONS [FIELDS…] - TYPE SOURCE SUPER-OPTIONS`.
+    fn parse(line: &str) -> Option<Self> {
+        let (mount, filesystem) = line.split_once(" - ")?;
+        let mut fields = filesystem.split(' ').map(str::to_owned);
+        Some(Self {
+            number: mount.split(' ').nth(2)?.to_owned(),
+            kind: fields.next()?,
+            source: fields.next()?,
+            options: fields.next()?,
+        })
+    }
+
+    fn unsafe_filesystem(&self) -> Option<String> {
+        let kind = self.kind.as_str();
+        // Drivers for local disks, such as ntfs-3g, have the type `fuseblk`.
+        let is_unsafe = match kind.strip_prefix("fuse.") {
+            Some(subtype) => !SYNCING_FUSE_TYPES.contains(&subtype),
+            // MooseFS names itself only in the source.
+            None if kind == "fuse" => !self.source.starts_with("mfs"),
+            None => MEMORY_TYPES.contains(&kind),
+        };
+        if is_unsafe {
+            return Some(kind.to_owned());
+        }
+        let mut options = self.options.split(',');
+        let option = options.find(|option| UNSAFE_OPTIONS.contains(option))?;
+        Some(format!("{kind} with {option}"))
+    }
+
+    /// The names of the disks below this mount. `sys` is where sysfs is mounted.
+    fn disk_names(&self, sys: &Path) -> BTreeSet<String> {
+        let mut names = BTreeSet::new();
+        for device in self.block_devices(sys) {
+            add_disks(&device, LAYERS_MAX, &mut names);
+        }
+        if names.is_empty() {
+            names.insert(match (self.kind.as_str(), self.source.split('/').next()) {
+                ("zfs", Some(pool)) => format!("pool {pool}"),
+                (kind, _) => format!("{kind} {}", self.number),
+            });
+        }
+        names
+    }
+
+    /// The directories in sysfs of the block devices that hold this filesystem.
+    fn block_devices(&self, sys: &Path) -> Vec<PathBuf> {
+        let numbered = sys.join("dev/block").join(&self.number);
+        if numbered.exists() {
+            return vec![numbered];
+        }
+        // A btrfs has a number of its own, and its source names only one of its devices.
+        let is_source = |device: &PathBuf| {
+            let mapped = fs::read_to_string(device.join("dm/name"));
+            let is_mapped = |name: String| self.source == format!("/dev/mapper/{}", name.trim());
+            let name = device.file_name().unwrap_or_default();
+            Path::new("/dev").join(name) == Path::new(&self.source) || mapped.is_ok_and(is_mapped)
+        };
+        let filesystems = entries(&sys.join("fs/btrfs")).into_iter();
+        filesystems
+            .map(|filesystem| entries(&filesystem.join("devices")))
+            .find(|devices| devices.iter().any(is_source))
+            .unwrap_or_default()
+    }
+}
+
+/// Adds the names of the whole disks below a block device.
+fn add_disks(device: &Path, layers_left: usize, names: &mut BTreeSet<String>) {
+    let Ok(mut device) = device.canonicalize() else {
+        return;
+    };
+    if device.join("partition").exists() {
+        device.pop();
+    }
+    let lower = entries(&device.join("slaves"));
+    if lower.is_empty() || layers_left == 0 {
+        names.extend(device.file_name().map(|name| name.display().to_string()));
+        return;
+    }
+    for device in lower {
+        add_disks(&device, layers_left - 1, names);
+    }
+}
+
+fn entries(dir: &Path) -> Vec<PathBuf> {
+    let entries = fs::read_dir(dir).into_iter().flatten().flatten();
+    entries.map(|entry| entry.path()).collect()
+}
