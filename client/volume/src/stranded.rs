@@ -141,7 +141,7 @@ pub async fn report(
     let ends = data.is_none();
     if !ends && !note.exists() {
         // A failure is ignored, because the report matters more than the note. Without the note, the only harm is that
-        // a restarted mount does not end the report.
+        // a restarted mount ends the report only if it finds journals that are not pushed.
         let _ = tokio::fs::write(&note, "").await;
     }
     let mutation = Mutation::SetStranded {

@@ -55,7 +55,9 @@ impl StrandedReporter {
         client: ClientId,
         awaits_term: bool,
     ) -> Arc<Self> {
-        let reported = match stranded::is_reported(mount.store.dir()) {
+        // A power cut can take the note of a report, but then leaves journals that are not pushed.
+        let was_interrupted = !mount.store.unpushed_journals().is_empty();
+        let reported = match was_interrupted || stranded::is_reported(mount.store.dir()) {
             true => Reported::Unknown,
             false => Reported::Known(None),
         };

@@ -8,6 +8,11 @@ use qsfs_proto::units;
 pub(super) fn find(volume: &Volume, report: &StrandedReport, now_ms: u64) -> Option<Finding> {
     let name = &volume.name;
     let data = &report.data;
+    // A writer that has started again pushes its earlier changes, or reports that it has kept them aside.
+    let writer = volume.lease.as_ref().map(|lease| lease.client);
+    if writer == Some(report.client) && !data.kept_aside {
+        return None;
+    }
     let age = units::seconds(now_ms.saturating_sub(report.reported_ms) / 1_000);
     let way_out = match data.kept_aside || data.epoch != volume.epoch {
         true => "`qsfs cache export` there gets them back",
