@@ -6,6 +6,7 @@ use crate::delete_delay::DeleteDelay;
 use crate::scrub::scrubber::ScrubProgress;
 use async_trait::async_trait;
 use parking_lot::Mutex;
+use qsfs_disk::internal::DirectoryDevice;
 use qsfs_metrics::gauges;
 use qsfs_proto::api::BackendFacts;
 use qsfs_zstor::id::BackendId;
@@ -14,6 +15,7 @@ use std::time::Duration;
 
 pub(crate) mod attached;
 pub(crate) mod authorization;
+pub(crate) mod devices;
 pub(crate) mod disks;
 pub(crate) mod former_labels;
 pub(crate) mod hosted;
@@ -48,6 +50,11 @@ pub(crate) struct BackendUsage {
 pub(crate) trait HealthProbe: Send + Sync + 'static {
     /// Returns the usage of the backend if it is healthy.
     async fn probe(&self) -> Result<BackendUsage, BackendProblem>;
+
+    /// What the backend was stored on when it last became healthy, as far as that is known.
+    fn device(&self) -> DirectoryDevice {
+        DirectoryDevice::default()
+    }
 }
 
 /// One backend of this agent.
@@ -101,6 +108,7 @@ impl OwnBackend {
             let share = pass_bytes.saturating_mul(100) / used_bytes.max(1);
             u8::try_from(share.min(99)).expect("at most 99")
         };
+        let device = self.probe.device();
         let facts = BackendFacts {
             backend: self.id,
             healthy: problem.is_empty(),
@@ -118,6 +126,8 @@ impl OwnBackend {
             deleting_bytes: 0,
             delete_delay_ms: self.delay.delay_ms(),
             is_starting,
+            disks: device.disks,
+            unsafe_filesystem: device.unsafe_filesystem.unwrap_or_default(),
         };
         set_gauges(&facts);
         facts

@@ -8,6 +8,7 @@ mod supervisor;
 use crate::backends::OwnBackend;
 use crate::backends::attached::AttachedProbe;
 use crate::backends::authorization::BackendGatekeeper;
+use crate::backends::devices::DeviceProbe;
 use crate::backends::hosted::{HostedBackend, HostedProbe};
 use crate::backends::reachability::{CheckResults, ReachabilityChecker};
 use crate::backends::remote::{self, RemoteBackend, connect_plain};
@@ -296,6 +297,7 @@ fn open_backends(
         std::thread::spawn(move || drop((checked.check(), checked, opening)));
         stores.handler.add(&backend.namespace, id, &hosted);
         let probe = SpinUpProbe::new(HostedProbe(Arc::clone(&hosted)));
+        let probe = DeviceProbe::new(probe, &backend.dir);
         backends.push(OwnBackend::new(id, hosted, Box::new(probe), &stores.delay));
     }
     drop(opening);

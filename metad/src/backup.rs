@@ -309,12 +309,15 @@ pub(crate) async fn run(
     };
     loop {
         tell(state.clone(), disk_room(&data));
+        let before_ms = clock::now_ms();
         tokio::select! {
             () = next_tick(POLL_INTERVAL) => {}
             () = stop.cancelled() => return,
         }
         let request = folder(&data).join(REQUEST);
-        if Instant::now() < due && !request.exists() {
+        // After the clock was set forward, as from 1970, all backups look old.
+        let has_jumped = clock::now_ms().saturating_sub(before_ms) > clock::millis(INTERVAL);
+        if Instant::now() < due && !request.exists() && !has_jumped {
             continue;
         }
         due = Instant::now() + INTERVAL;

@@ -32,11 +32,13 @@ pub(crate) use startup::{Core, open_stopped, start};
 #[doc(hidden)]
 pub use crate::compat::node::*;
 
+use crate::backup::{BackupState, DiskRoom};
 use crate::log::LogError;
 use crate::raft::Raft;
 use crate::state_machine::StateMachine;
 use crate::stored_backup::writer::BackupWriter;
 use consensus::Consensus;
+use consensus::majority_clock::TOLERANCE_MS;
 use datadir::{DataDir, NodeFile};
 use membership::removal;
 use peers::inbound::Inbound;
@@ -48,6 +50,7 @@ use planning::leader_memory::LeaderMemory;
 use planning::reencode::Reencoder;
 use qsfs_proto::api::ProcessReport;
 use qsfs_proto::ca::CertificateAuthority;
+use qsfs_proto::clock::millis;
 use qsfs_proto::identity::{Identity, LiveIdentity};
 use qsfs_proto::ticks::next_tick;
 use service::watch::{WatchLimits, Watchers};
@@ -111,6 +114,7 @@ async fn run_node(
     core.network.update_own_info(|info| {
         *info = NodeInfo {
             process: own_process(),
+            disks: qsfs_disk::internal::DirectoryDevice::of(dir.path()).disks,
             ..NodeInfo::of(program, started_ms)
         }
     });
@@ -120,17 +124,10 @@ async fn run_node(
     );
     let renewal_task =
         start_certificate_renewal(&dir, &identity, &authority, (&core, &node), &stop).await?;
-    let network = core.network.clone();
     let backup_task = tokio::spawn(crate::backup::run(
         core.machine.clone(),
         dir.path().to_owned(),
-        move |backup, (disk_free_bytes, disk_bytes)| {
-            network.update_own_info(|info| {
-                info.backup = backup;
-                info.disk_free_bytes = disk_free_bytes;
-                info.disk_bytes = disk_bytes;
-            });
-        },
+        backup_reporter(&core),
         stop.clone(),
     ));
     let peers_task = tokio::spawn(startup::store_peers(
@@ -176,6 +173,25 @@ async fn run_node(
         disk_space::wait_to_restart(dir.path(), &core, &shutdown).await?;
     }
     ended
+}
+
+/// Returns the function that puts the state of the backups into the report of this node.
+fn backup_reporter(core: &Core) -> impl Fn(BackupState, DiskRoom) + use<> {
+    let network = core.network.clone();
+    let clock = Arc::clone(&core.machine.environment().clock);
+    let started = std::time::Instant::now();
+    move |backup, (disk_free_bytes, disk_bytes)| {
+        let started_ms = clock.now_ms().saturating_sub(millis(started.elapsed()));
+        network.update_own_info(|info| {
+            info.backup = backup;
+            info.disk_free_bytes = disk_free_bytes;
+            info.disk_bytes = disk_bytes;
+            // The first backup is due some time after the start, so that date must follow when the clock is set.
+            if info.started_ms.abs_diff(started_ms) > TOLERANCE_MS {
+                info.started_ms = started_ms;
+            }
+        });
+    }
 }
 
 /// The report of this process without its clock, which would make every report look new. [`NodeInfo`] has the clock.
@@ -315,6 +331,13 @@ async fn serve(
         identity.clone(),
         stop.clone(),
     ));
+    let clocks = status::ClockProber {
+        machine: core.machine.clone(),
+        memory: Arc::clone(&memory),
+        network: core.network.clone(),
+        identity: identity.clone(),
+    };
+    tokio::spawn(stop.clone().run_until_cancelled_owned(clocks.run()));
     let search = planning::shard_search::ShardSearch {
         consensus: consensus.clone(),
         memory: Arc::clone(&memory),

@@ -4,6 +4,7 @@ pub(crate) mod authority;
 pub mod cluster_clock;
 pub(crate) mod signatures;
 
+pub use crate::clock_probe::{ClockFault, probe_clock};
 pub use authority::AuthorityFacts;
 pub use qsfs_types::internal::{BackendClaim, StorageClaim, StorageKind, VolumeStorage};
 pub use signatures::{Signatures, UnknownSignatures};

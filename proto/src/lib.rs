@@ -23,6 +23,7 @@
 pub mod agent_probe;
 pub mod ca;
 pub mod client;
+mod clock_probe;
 pub mod context;
 pub mod dial;
 pub mod identity;

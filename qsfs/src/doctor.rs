@@ -10,13 +10,13 @@ use console::style;
 use links::LocationLink;
 use qsfs_admin::connection::ClusterConnection;
 use qsfs_proto::api::ProcessReport;
-use qsfs_proto::status::FindingKind;
 use qsfs_proto::status::SCHEMA_VERSION;
+use qsfs_proto::status::{Finding, FindingKind};
 use serde::Serialize;
 use std::path::Path;
 
 /// The largest tolerated difference between two clocks. The finding `METAD_CLOCK` uses the same limit.
-const CLOCK_DIFFERENCE_MAX_MS: u64 = 30_000;
+pub(crate) const CLOCK_DIFFERENCE_MAX_MS: u64 = 30_000;
 /// A disk that QSFS works on must have at least this much free space.
 const FREE_BYTES_MIN: u64 = 1 << 30;
 
@@ -130,8 +130,8 @@ async fn check_cluster(
     *links = links::measure(&agents?, &tls).await;
     // Agents check each other's addresses all the time, and the leader checks the addresses of the other metadata
     // nodes.
-    let findings = connection.client().status().await?.findings.into_iter();
-    let silent = findings.filter(|finding| {
+    let findings = connection.client().status().await?.findings;
+    let silent = findings.iter().filter(|finding| {
         matches!(
             finding.kind(),
             Some(
@@ -156,11 +156,16 @@ async fn check_cluster(
         received_ms: leader_ms,
         ..this_machine()
     });
-    checks.push(check("clocks", processes.iter().filter_map(wrong_clock)));
-    checks.push(check(
-        "versions",
-        processes.iter().filter_map(other_version),
-    ));
+    let clocks = processes.iter().filter_map(|process| {
+        let named = clock_finding(&findings, process).map(|finding| finding.text.clone());
+        named.or_else(|| wrong_clock(process))
+    });
+    checks.push(check("clocks", clocks));
+    // A node that its clock cuts off cannot report its version, and needs neither a start nor an upgrade.
+    let comparable = processes.iter().filter(|process| {
+        !process.version.is_empty() || clock_finding(&findings, process).is_none()
+    });
+    checks.push(check("versions", comparable.filter_map(other_version)));
     let warnings = |role: &'static str| {
         let chosen = processes.iter().filter(move |process| process.role == role);
         chosen.flat_map(|process| {
@@ -172,6 +177,17 @@ async fn check_cluster(
     checks.push(check("notifications", warnings("metad")));
     checks.push(check("S3 access keys", warnings("mount")));
     Ok(processes)
+}
+
+/// Returns the finding of the status about the clock of this process.
+fn clock_finding<'a>(findings: &'a [Finding], process: &ProcessReport) -> Option<&'a Finding> {
+    let kind = match process.role.as_str() {
+        "metad" => FindingKind::MetadClock,
+        "agent" => FindingKind::AgentClock,
+        _ => return None,
+    };
+    let mut all = findings.iter();
+    all.find(|finding| finding.is(kind) && finding.subject == process.name)
 }
 
 fn wrong_clock(process: &ProcessReport) -> Option<String> {

@@ -4,7 +4,7 @@ mod screen;
 
 use crate::backend::backends_table;
 use crate::exit::{CommandError, kind_of};
-use crate::output::{print, print_value, printable};
+use crate::output::{notice, print, print_value, printable};
 use crate::units;
 use clap::Args;
 use qsfs_admin::connection::ClusterConnection;
@@ -15,7 +15,8 @@ use qsfs_admin::status_text::{
 };
 use qsfs_proto::ErrorKind;
 use qsfs_proto::api::Freshness;
-use qsfs_proto::status::{Status, StatusVerdict, VolumeStatus};
+use qsfs_proto::internal::cluster_clock;
+use qsfs_proto::status::{LossBudget, Status, StatusVerdict, VolumeStatus};
 use std::fmt::Write as _;
 use std::io::IsTerminal;
 use std::path::Path;
@@ -59,16 +60,28 @@ pub(crate) async fn run(arguments: &StatusArguments, cluster: Option<&Path>) -> 
             }
             Err(error) => return Err(error),
         };
+        let now_ms = units::now_ms();
+        let wrong_clock = cluster_clock::heard_ms().and_then(|at_ms| own_clock_line(now_ms, at_ms));
         if arguments.json {
+            if let Some(line) = &wrong_clock {
+                notice(line);
+            }
             print_value(&status)?;
         } else {
-            if arguments.watch && std::io::stdout().is_terminal() {
+            let is_terminal = std::io::stdout().is_terminal();
+            if arguments.watch && is_terminal {
                 print("\x1b[2J\x1b[H")?;
             }
             print(&if arguments.all {
-                render(&status, stale)
+                render(&status, stale, wrong_clock)
             } else {
-                screen::render(&status, stale, units::now_ms())
+                let circumstances = screen::Circumstances {
+                    stale,
+                    now_ms,
+                    wrong_clock,
+                    is_terminal,
+                };
+                screen::render(&status, &circumstances)
             })?;
         }
         if !arguments.watch {
@@ -78,7 +91,24 @@ pub(crate) async fn run(arguments: &StatusArguments, cluster: Option<&Path>) -> 
     }
 }
 
-fn render(status: &Status, stale: Option<Freshness>) -> String {
+/// Says that the clock of this machine is wrong, if it is. That is no finding, because the cluster is not affected.
+fn own_clock_line(own_ms: u64, cluster_ms: u64) -> Option<String> {
+    let off_ms = own_ms.abs_diff(cluster_ms);
+    let side = if own_ms < cluster_ms {
+        "behind"
+    } else {
+        "ahead of"
+    };
+    (off_ms > crate::doctor::CLOCK_DIFFERENCE_MAX_MS).then(|| {
+        format!(
+            "the clock of this machine is {} {side} that of the cluster, so the ages shown are wrong; correct it with \
+             `timedatectl set-ntp true`",
+            units::seconds(off_ms / 1_000)
+        )
+    })
+}
+
+fn render(status: &Status, stale: Option<Freshness>, wrong_clock: Option<String>) -> String {
     let mut text = String::new();
     let mut line = |what: String| {
         let lines: Vec<_> = what.lines().map(printable).collect();
@@ -94,6 +124,9 @@ fn render(status: &Status, stale: Option<Freshness>) -> String {
             "  {} {}: {}",
             finding.name, finding.subject, finding.text
         ));
+    }
+    if let Some(wrong_clock) = wrong_clock {
+        line(wrong_clock);
     }
     for volume in &status.volumes {
         line(String::new());
@@ -157,6 +190,13 @@ fn recovery_line(status: &Status) -> String {
     )
 }
 
+fn losses(budget: LossBudget) -> String {
+    format!(
+        "{} locations, {} nodes or {} backends",
+        budget.locations, budget.nodes, budget.backends
+    )
+}
+
 fn volume_lines(volume: &VolumeStatus) -> String {
     let mut text = format!(
         "volume {}: policy {}, {} in {} datafiles, head {}, epoch {}, writer {}",
@@ -168,15 +208,19 @@ fn volume_lines(volume: &VolumeStatus) -> String {
         volume.epoch,
         volume.writer.as_deref().unwrap_or("none")
     );
-    let budget = &volume.loss_budget;
-    let _ = write!(
-        text,
-        "\n  may still fail: {} locations, {} nodes or {} backends\n  at risk: {}",
-        budget.locations,
-        budget.nodes,
-        budget.backends,
-        at_risk(volume)
-    );
+    let left = volume.may_still_fail.unwrap_or(volume.loss_budget);
+    let _ = write!(text, "\n  may still fail: {}", losses(left));
+    for limit in &volume.limited_by {
+        let _ = write!(text, "\n  limit: {}", printable(limit));
+    }
+    if left != volume.loss_budget {
+        let _ = write!(
+            text,
+            "\n  the shards alone survive: {}",
+            losses(volume.loss_budget)
+        );
+    }
+    let _ = write!(text, "\n  at risk: {}", at_risk(volume));
     if let Some(upload) = volume.upload {
         let _ = write!(text, "\n  upload: {upload}");
     }

@@ -3,17 +3,17 @@
 
 use crate::config::HostedConfig;
 use nix::sys::statvfs::statvfs;
+use qsfs_disk::internal::DirectoryDevice;
 use qsfs_proto::units;
 use std::collections::{BTreeMap, BTreeSet};
-use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
 /// Device and size of the filesystem on which a directory is or would be created.
-fn disk_of(dir: &Path) -> Option<(u64, u64)> {
+fn disk_of(dir: &Path) -> Option<(DirectoryDevice, u64)> {
     let existing = dir.ancestors().find(|dir| dir.exists())?;
     let space = statvfs(existing).ok()?;
     Some((
-        existing.metadata().ok()?.dev(),
+        DirectoryDevice::of(existing),
         space.blocks() * space.fragment_size(),
     ))
 }
@@ -41,7 +41,12 @@ pub(crate) fn warnings(backends: &[HostedConfig]) -> Vec<String> {
                 units::bytes(disk_bytes)
             ));
         }
-        if let Some(other) = disks.insert(device, &backend.dir) {
+        found.extend(super::devices::filesystem_warning(&backend.dir, &device));
+        let others = device
+            .disks
+            .into_iter()
+            .filter_map(|disk| disks.insert(disk, &backend.dir));
+        if let Some(other) = others.max() {
             found.push(format!("{dir} and {} are on one disk and will fail together; give each backend a disk of its \
                 own", other.display()));
         }

@@ -4,7 +4,7 @@
 use super::{open_backends, spawn_tasks};
 use crate::AgentError;
 use crate::backends::store::BackendStores;
-use crate::backends::{OwnBackend, disks};
+use crate::backends::{OwnBackend, devices};
 use crate::config::{AgentConfig, AgentDir};
 use crate::control::change::{self, PlannedChange};
 use crate::control::{ChangeRequest, ControlSocket};
@@ -117,12 +117,9 @@ impl Supervisor {
             shutdown: stop.clone(),
         };
         tasks.spawn(endpoint_refresh.run());
-        let hosted = self.config.backend.clone();
+        let warnings = devices::report_warnings(self.config.backend.clone(), self.backends.clone());
         // Nothing waits for this, because a disk may hang.
-        tokio::task::spawn_blocking(move || {
-            let warnings = disks::warnings(&hosted);
-            process::describe(|own| own.warnings = warnings);
-        });
+        tokio::spawn(stop.clone().run_until_cancelled_owned(warnings));
         tasks
     }
 

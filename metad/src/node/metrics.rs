@@ -56,6 +56,7 @@ fn set_cluster(status: Option<&Status>) {
         &gauges::VOLUME_HELD_UNTIL_TIMESTAMP_SECONDS,
     ];
     of_volumes.iter().for_each(|gauge| gauge.clear());
+    gauges::VOLUME_MAY_STILL_FAIL.clear();
     gauges::CLUSTER_VERDICT.clear();
     gauges::CLUSTER_FINDING.clear();
     gauges::CLUSTER_SHARDS_TO_REBUILD.clear();
@@ -82,6 +83,14 @@ fn set_cluster(status: Option<&Status>) {
         ];
         for (gauge, value) in of_volumes.iter().zip(values) {
             gauge.set([&volume.name], value);
+        }
+        let left = volume.may_still_fail.unwrap_or_default();
+        for (kind, count) in [
+            ("location", left.locations),
+            ("node", left.nodes),
+            ("disk", left.backends),
+        ] {
+            gauges::VOLUME_MAY_STILL_FAIL.set([&volume.name, kind], count.into());
         }
     }
 }

@@ -2,8 +2,11 @@
 //! without I/O.
 
 pub mod certificates;
+mod clocks;
 pub mod findings;
 mod forecast;
+mod kits;
+mod margin;
 mod metads;
 mod outages;
 mod pauses;
@@ -32,19 +35,25 @@ use crate::state::volumes::VolumeTotals;
 use crate::state_machine::rows::Rows;
 use crate::stored_backup::writer::StoredBackupState;
 use certificates::Certificates;
+pub(crate) use clocks::{ClockFaults, ClockProber};
 use findings::{StatusInputs, VolumeInputs};
 pub(super) use forecast::UsageHistory;
+pub(crate) use kits::KitGapAges;
+use kits::{KitAccess, VolumeKit};
+use margin::FailureDomains;
 use qsfs_proto::api::Drills;
 use qsfs_proto::api::{Absence, RepairControls, Role};
 use qsfs_proto::api::{Backend, BackendFacts, Member, Volume};
 use qsfs_proto::api::{FollowerReport, OverdueSnapshot};
 use qsfs_proto::clock;
 use qsfs_proto::identity::PeerIdentity;
+use qsfs_proto::server::may_access_volume;
 use qsfs_proto::status::{
-    BackendState, BackendStatus, LossBudget, QuorumStatus, ResilverStatus, RotStatus,
+    BackendState, BackendStatus, Finding, LossBudget, QuorumStatus, ResilverStatus, RotStatus,
     SCHEMA_VERSION, Status, StatusVerdict, VolumeStatus,
 };
 use qsfs_zstor::id::BackendId;
+use qsfs_zstor::placement::RequiredSurvival;
 pub(super) use record_scan::RecordScans;
 use shared_mounts::SharedMounts;
 use std::collections::BTreeMap;
@@ -64,6 +73,9 @@ struct LeaderView {
     resilver: ResilverStatus,
     bad_shards: u64,
     unreached: Vec<UnreachableAgent>,
+    clock_faults: ClockFaults,
+    /// The findings about the clocks of agents and about kits, which need more of the leader's memory than this copy.
+    findings: Vec<Finding>,
     leader_since_ms: Option<u64>,
     /// Whether some records have not been assessed yet.
     counting: bool,
@@ -72,6 +84,7 @@ struct LeaderView {
 /// What is read from the replicated state.
 struct StateView {
     volumes: Vec<(Volume, VolumeTotals, Drills)>,
+    kits: Vec<VolumeKit>,
     backends: Vec<(Backend, BackendLoad)>,
     /// The volumes whose tails a backend holds.
     tails: BTreeMap<BackendId, Vec<Volume>>,
@@ -94,15 +107,32 @@ pub(super) async fn gather(
 ) -> Result<Status, KvError> {
     let now_ms = consensus.now_ms();
     let wall_ms = consensus.machine().environment().clock.now_ms();
-    let view = match memory.with_term(|term| leader_view(term, now_ms, wall_ms)) {
+    // Clocks are compared with that of the majority, because the leader's own clock may be the wrong one.
+    let leader_ahead_ms = consensus.certain_ms().map_or(0, |certain_ms| {
+        wall_ms.wrapping_sub(certain_ms).cast_signed()
+    });
+    let clock = (wall_ms, leader_ahead_ms);
+    let mut view = match memory.with_term(|term| leader_view(term, now_ms, clock)) {
         Some(view) => view,
         None => follower_view(consensus, scans).await,
     };
     let mut state = consensus
         .machine()
         .read(|state| state_view(state, now_ms))?;
+    let gaps = kits::gaps(&state.kits, &state.backends, &view.stored_backup);
+    let gaps = memory.with_term(|term| term.kit_gaps.lasting(gaps, now_ms));
+    let mut gaps = gaps.unwrap_or_default();
     if caller.role == Role::Client {
-        let may_see = |volume: &Volume| qsfs_proto::server::may_access_volume(caller, volume.id);
+        // A gap of the whole cluster may name any volume.
+        let sees_all = |kits: &[VolumeKit]| {
+            let mut ids = kits.iter().map(|kit| kit.id);
+            ids.all(|id| may_access_volume(caller, id))
+        };
+        gaps.retain(|gap| match gap.volume {
+            Some(id) => may_access_volume(caller, id),
+            None => sees_all(&state.kits),
+        });
+        let may_see = |volume: &Volume| may_access_volume(caller, volume.id);
         state.volumes.retain(|(volume, ..)| may_see(volume));
         state
             .retention
@@ -113,10 +143,15 @@ pub(super) async fn gather(
         }
     }
     let members = members::list(consensus.raft(), network, &state.members);
-    let nodes: Vec<_> = members
+    let mut nodes: Vec<_> = members
         .iter()
         .map(|member| network.info_of(member.id))
         .collect();
+    for info in nodes.iter_mut().flatten() {
+        info.clock_ahead_ms = info.clock_ahead_ms.saturating_add(leader_ahead_ms);
+    }
+    view.findings
+        .extend(gaps.into_iter().map(|gap| gap.finding));
     Ok(assemble(
         now_ms,
         &view,
@@ -129,12 +164,28 @@ pub(super) async fn gather(
 
 fn state_view(state: &State<&Rows>, now_ms: u64) -> Result<StateView, KvError> {
     let mut volumes = Vec::new();
+    let mut kits = Vec::new();
     let mut stranded = BTreeMap::new();
     for volume in state.volumes()? {
         stranded.insert(volume.id, state.stranded_reports(volume.id)?);
         let totals = state.volume_totals(volume.id)?;
-        let drills = state.volume_recovery(volume.id)?.drills;
-        volumes.push((volume, totals, drills));
+        let recovery = state.volume_recovery(volume.id)?;
+        kits.push(VolumeKit {
+            id: volume.id,
+            name: volume.name.to_string(),
+            access: match recovery.clone().label_secret() {
+                Some(_) => KitAccess::Granted,
+                None if recovery.is_kit_refused() => KitAccess::Refused,
+                None => KitAccess::NoSecret,
+            },
+            has_data: totals.datafiles > 0,
+            has_writer: volume.lease.is_some(),
+            survives: RequiredSurvival {
+                locations: volume.policy.survive_locations,
+                nodes: volume.policy.survive_nodes,
+            },
+        });
+        volumes.push((volume, totals, recovery.drills));
     }
     let mut backends = Vec::new();
     for backend in state.backends()? {
@@ -146,6 +197,7 @@ fn state_view(state: &State<&Rows>, now_ms: u64) -> Result<StateView, KvError> {
     Ok(StateView {
         absences,
         volumes,
+        kits,
         backends,
         tails: state.tails_by_backend()?,
         stranded,
@@ -157,7 +209,7 @@ fn state_view(state: &State<&Rows>, now_ms: u64) -> Result<StateView, KvError> {
     })
 }
 
-fn leader_view(term: &mut LeaderTerm, now_ms: u64, wall_ms: u64) -> LeaderView {
+fn leader_view(term: &mut LeaderTerm, now_ms: u64, (wall_ms, ahead_ms): (u64, i64)) -> LeaderView {
     let (pending_shards, bad_shards) = term.index.pending_shards();
     let (mut bytes_per_s, shard_bytes) = term.rate(now_ms);
     let running = term.facts.running.len() - term.rebalancer.running(&term.facts);
@@ -190,6 +242,8 @@ fn leader_view(term: &mut LeaderTerm, now_ms: u64, wall_ms: u64) -> LeaderView {
         },
         bad_shards,
         unreached: unreached(&term.facts),
+        clock_faults: term.clock_faults.clone(),
+        findings: clocks::of_reporting_agents(term.processes.values(), wall_ms, ahead_ms),
         leader_since_ms: Some(term.facts.leader_since_ms),
         counting: term.index.is_counting(),
     }
@@ -226,6 +280,8 @@ async fn follower_view(consensus: &Consensus, scans: &RecordScans) -> LeaderView
         },
         bad_shards: count.bad_shards,
         unreached: Vec::new(),
+        clock_faults: ClockFaults::new(),
+        findings: Vec::new(),
         leader_since_ms: None,
         counting: !counted,
     }
@@ -261,12 +317,16 @@ fn assemble(
     full_in_s: Option<u64>,
     quorum: QuorumStatus,
 ) -> Status {
+    let domains = FailureDomains::new(&state.backends, &view.facts, members, nodes);
     let volumes: Vec<_> = state
         .volumes
         .iter()
         .map(|(volume, totals, drills)| {
             let mut inputs = volume_inputs(volume, totals, drills, view, now_ms);
             state.retention.add_to(volume.id, &mut inputs.status);
+            let (left, limited_by) = domains.apply(inputs.status.loss_budget);
+            inputs.status.may_still_fail = Some(left);
+            inputs.status.limited_by = limited_by;
             inputs
         })
         .collect();
@@ -288,6 +348,9 @@ fn assemble(
         resilver: &resilver,
     };
     let mut found = findings::find(&inputs);
+    domains.find(&mut found);
+    found.extend(view.findings.iter().cloned());
+    clocks::explain_silence(&view.clock_faults, members, &state.backends, &mut found);
     recovery::find(&inputs, &view.stored_backup, &mut found);
     pauses::find(&state.controls, now_ms, &mut found);
     found.extend(full_in_s.and_then(forecast::find));
@@ -411,6 +474,8 @@ fn volume_inputs(
             shared_mounts: view.shared_mounts.of(volume),
             retention: None,
             loss_budget: health.budget().unwrap_or(untouched),
+            may_still_fail: None,
+            limited_by: Vec::new(),
         },
         push_interval_ms: volume.settings.push_interval_ms,
         push_blocked,

@@ -15,7 +15,7 @@ use qsfs_proto::api::{Backend, Intent, Secret, Verdict};
 use qsfs_proto::ticks::next_tick;
 use qsfs_shards::{NewObject, ShardClients};
 use qsfs_zstor::codec::ObjectIds;
-use qsfs_zstor::id::{DatafileId, Epoch, Salt, Stream, VolumeId};
+use qsfs_zstor::id::{AgentId, DatafileId, Epoch, Salt, Stream, VolumeId};
 use qsfs_zstor::placement::{Candidate, choose, narrowed_geometry};
 use qsfs_zstor::policy::Policy;
 use qsfs_zstor::random::os_rng;
@@ -51,6 +51,8 @@ pub(crate) struct StoredBackupState {
     pub(crate) newest_ms: u64,
     /// The volumes whose kits open the label.
     pub(crate) kits: BTreeSet<VolumeId>,
+    /// The connected agents that did not store the newest label.
+    pub(crate) refusing: BTreeSet<AgentId>,
     /// Since when no backup could be stored, and the last reason.
     pub(crate) failing: Option<(Instant, String)>,
 }
@@ -111,19 +113,28 @@ fn setup<K: Kv>(state: &State<K>) -> Result<blake3::Hash, KvError> {
     Ok(blake3::hash(&crate::state::row::encode(&all)))
 }
 
-/// Writes the label to one backend of each agent. Fails unless a majority of the agents stores it.
+/// Writes the label to one backend of each agent. Fails unless a majority of the agents stores it. Returns the agents
+/// that did not.
 async fn publish(
     label: &mut ClusterLabel,
     backends: &[Backend],
     clients: &ShardClients,
-) -> Result<(), LabelError> {
+) -> Result<BTreeSet<AgentId>, LabelError> {
     label.time_ms += 1;
     let sealed = label.seal()?;
     let write = async |id| clients.client(id)?.set_label(&sealed).await;
-    let mut outcomes = join_all(one_per_agent(backends).into_iter().map(write)).await;
+    let targets = one_per_agent(backends);
+    let mut outcomes = join_all(targets.clone().into_iter().map(write)).await;
+    let failed = targets
+        .iter()
+        .zip(&outcomes)
+        .filter(|(_, outcome)| outcome.is_err());
+    let refusing = failed.filter_map(|(id, _)| backends.iter().find(|backend| backend.id == *id));
+    let refusing = refusing.map(|backend| backend.agent).collect();
     // One agent that is full or not upgraded yet must not stop the backups.
     outcomes.sort_by_key(Result::is_err);
-    outcomes.swap_remove(outcomes.len() / 2).map_err(other)
+    outcomes.swap_remove(outcomes.len() / 2).map_err(other)?;
+    Ok(refusing)
 }
 
 impl BackupWriter {
@@ -241,8 +252,8 @@ impl BackupWriter {
                 policy.geometry.parity(),
             )
         });
-        publish(&mut label, backends, &clients).await?;
-        self.show(&label)?;
+        let refusing = publish(&mut label, backends, &clients).await?;
+        self.show(&label, refusing)?;
         if let Some(policy) = policy.filter(|_| with_backup) {
             delete_garbage(&mut label, &clients).await?;
             *base = self
@@ -265,17 +276,19 @@ impl BackupWriter {
                     .into_iter()
                     .flat_map(|backup| backup.parts),
             );
-            publish(&mut label, backends, &clients).await?;
-            self.show(&label)?;
+            let refusing = publish(&mut label, backends, &clients).await?;
+            self.show(&label, refusing)?;
         }
         Ok(())
     }
 
-    fn show(&self, label: &ClusterLabel) -> Result<(), LabelError> {
+    fn show(&self, label: &ClusterLabel, refusing: BTreeSet<AgentId>) -> Result<(), LabelError> {
         let kits = label.kit_secrets()?.into_keys().collect();
         let newest_ms = label.backups.last().map_or(0, |backup| backup.time_ms);
         self.memory.with_term(|term| {
-            (term.stored_backup.kits, term.stored_backup.newest_ms) = (kits, newest_ms)
+            term.stored_backup.kits = kits;
+            term.stored_backup.newest_ms = newest_ms;
+            term.stored_backup.refusing = refusing;
         });
         Ok(())
     }

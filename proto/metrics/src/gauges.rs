@@ -25,8 +25,9 @@ impl<const LABELS: usize> Gauge<LABELS> {
 }
 
 macro_rules! gauges {
-    ($($name:ident [$($label:literal),*]: $help:literal)*) => { $(
+    ($($(#[$attribute:meta])* $name:ident [$($label:literal),*]: $help:literal)*) => { $(
         #[doc = $help]
+        $(#[$attribute])*
         pub static $name: Gauge<{ <[&str]>::len(&[$($label),*]) }> = Gauge(LazyLock::new(|| {
             let name = format!("qsfs_{}", stringify!($name).to_lowercase());
             crate::register(GaugeVec::new(Opts::new(name, $help), &[$($label),*]))
@@ -51,6 +52,8 @@ gauges! {
     VOLUME_AT_RISK_AGE_SECONDS ["volume"]: "Age of the oldest byte that is not pushed, as the writer last reported."
     VOLUME_DATAFILES_BELOW_POLICY ["volume"]: "Datafiles that survive less than the policy promises."
     VOLUME_DATAFILES_TO_REENCODE ["volume"]: "Datafiles that still have the geometry of a former policy."
+    #[doc(hidden)]
+    VOLUME_MAY_STILL_FAIL ["volume", "kind"]: "Locations, nodes or disks that may fail before the volume is unusable."
     VOLUME_RETENTION_SECONDS ["volume"]: "Time for which earlier states are kept; 0 without retention."
     VOLUME_HELD_BYTES ["volume"]: "Bytes that only retained states need, before compression and parity."
     VOLUME_HELD_UNTIL_TIMESTAMP_SECONDS ["volume"]: "When all bytes that are held now are freed; 0 if none are held."

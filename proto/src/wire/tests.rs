@@ -405,6 +405,8 @@ arb_struct!(BackendFacts {
     orphaned_bytes,
     delete_delay_ms,
     is_starting,
+    disks,
+    unsafe_filesystem,
 });
 arb_struct!(AddressCheck {
     agent,
@@ -577,6 +579,8 @@ arb_struct!(VolumeStatus {
     upload,
     retention,
     loss_budget,
+    may_still_fail,
+    limited_by,
 });
 arb_struct!(ResilverStatus {
     pending_shards,

@@ -284,6 +284,8 @@ wire_struct!(BackendFacts {
     orphaned_bytes,
     delete_delay_ms,
     is_starting,
+    disks,
+    unsafe_filesystem,
 });
 wire_struct!(AddressCheck {
     agent,
@@ -473,6 +475,8 @@ wire_struct!(VolumeStatus {
     kit_recovers_cluster,
     upload,
     loss_budget,
+    may_still_fail,
+    limited_by,
     to_reencode,
     retention,
 });

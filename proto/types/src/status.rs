@@ -144,6 +144,13 @@ pub struct VolumeStatus {
     pub at_risk_unknown: bool,
     /// Further failures that the data of the volume survives.
     pub loss_budget: LossBudget,
+    /// Further failures after which the volume can still be mounted and read. Unlike `loss_budget`, it also counts the
+    /// metadata nodes, and its `backends` are disks, each with all backends on it. It is null from an older metad.
+    #[serde(default)]
+    pub may_still_fail: Option<LossBudget>,
+    /// A sentence for each reason why less may fail than `loss_budget` says.
+    #[serde(default)]
+    pub limited_by: Vec<String>,
     /// Number of datafiles that still have the geometry of a former policy.
     #[serde(default)]
     pub to_reencode: u64,

@@ -1,11 +1,13 @@
 //! Reads the status of the cluster, also when the metadata nodes have no majority.
 
 use crate::{ClusterConnection, message, units};
-use qsfs_proto::api::{Freshness, MetadError};
+use qsfs_proto::api::{Freshness, Member, MetadError};
+use qsfs_proto::internal::{ClockFault, probe_clock};
 use qsfs_proto::status::{
     Finding, FindingKind, QuorumStatus, ResilverStatus, RotStatus, SCHEMA_VERSION, Status,
     StatusVerdict, VolumeStatus,
 };
+use qsfs_proto::tls::{METAD_SERVER_NAME, client_config};
 use std::fmt::Write as _;
 
 /// A status, and its freshness if it was read without a quorum.
@@ -39,21 +41,55 @@ pub async fn fetch(connection: &ClusterConnection) -> anyhow::Result<StatusAnswe
     let members = connection.client().stale().members().await;
     let members = members.unwrap_or_default();
     let silent = connection.unreachable_members(&members).await;
-    if !silent.is_empty() {
-        let silent = silent
-            .iter()
-            .map(|member| format!("{} ({})", member.name, member.address));
-        let silent = silent.collect::<Vec<_>>().join(", ");
+    let mut stopped = Vec::new();
+    let mut findings = Vec::new();
+    for (member, fault) in silent.iter().zip(probe_clocks(connection, &silent).await) {
+        match fault {
+            Some(fault) => findings.push(clock_finding(member, fault)),
+            None => stopped.push(format!("{} ({})", member.name, member.address)),
+        }
+    }
+    if !stopped.is_empty() {
         let _ = write!(
             finding.text,
-            "; start the nodes that do not answer (`qsfs metad serve`): {silent}"
+            "; start the nodes that do not answer (`qsfs metad serve`): {}",
+            stopped.join(", ")
         );
     }
     // Without a quorum there is no leader, even if this node still remembers one.
     status.quorum.leader.clear();
-    status.findings.insert(0, finding);
+    findings.insert(0, finding);
+    findings.append(&mut status.findings);
+    status.findings = findings;
     status.verdict = StatusVerdict::Critical;
     Ok(StatusAnswer { status, stale })
+}
+
+/// Finds out for each of these silent nodes whether its clock is the reason.
+async fn probe_clocks(
+    connection: &ClusterConnection,
+    silent: &[&Member],
+) -> Vec<Option<ClockFault>> {
+    let config = client_config(connection.context().identity()).ok();
+    let probes = silent.iter().map(|member| {
+        let address = member.address.clone();
+        let config = config.clone();
+        tokio::spawn(async move { probe_clock(&address, METAD_SERVER_NAME, &*config?).await })
+    });
+    let probes: Vec<_> = probes.collect();
+    let mut faults = Vec::new();
+    for probe in probes {
+        faults.push(probe.await.ok().flatten());
+    }
+    faults
+}
+
+fn clock_finding(member: &Member, fault: ClockFault) -> Finding {
+    let name = &member.name;
+    let text = format!(
+        "the clock of metad {name} {fault}. Check `date` there, and correct it with `timedatectl set-ntp true`"
+    );
+    Finding::new(FindingKind::MetadClock, name, StatusVerdict::Critical, text)
 }
 
 /// Removes the shared mounts from the followers. metad lists them as standbys too, because they can take over.

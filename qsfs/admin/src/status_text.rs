@@ -7,6 +7,7 @@ use crate::units;
 use qsfs_proto::api::Retention;
 use qsfs_proto::clock::now_ms;
 use qsfs_proto::status::{QuorumStatus, RebalanceStatus, ResilverStatus, Status, VolumeStatus};
+use qsfs_proto::units::counted;
 
 /// Describes the metadata nodes and their newest backup in one line.
 pub fn metadata_line(status: &Status) -> String {
@@ -21,18 +22,23 @@ pub fn metadata_line(status: &Status) -> String {
     format!("quorum: {healthy} of {voters} voters healthy, leader {leader}; last backup: {backup}")
 }
 
-/// Describes the largest kind of loss that a volume still survives.
+/// Describes the largest kind of loss after which a volume can still be used. A location or a node normally includes
+/// its disks, so the text also says if fewer disks may fail.
 pub fn may_still_fail(volume: &VolumeStatus) -> String {
-    let budget = volume.loss_budget;
+    let left = volume.may_still_fail.unwrap_or(volume.loss_budget);
     let kinds = [
-        (budget.locations, "location"),
-        (budget.nodes, "node"),
-        (budget.backends, "backend"),
+        (left.locations, "location"),
+        (left.nodes, "node"),
+        (left.backends, "backend"),
     ];
-    match kinds.into_iter().find(|(count, _)| *count > 0) {
-        Some((1, kind)) => format!("1 {kind}"),
-        Some((count, kind)) => format!("{count} {kind}s"),
-        None => "nothing".to_owned(),
+    let Some((count, kind)) = kinds.into_iter().find(|(count, _)| *count > 0) else {
+        return "nothing".to_owned();
+    };
+    let largest = counted(count.into(), kind);
+    match left.backends {
+        0 => format!("{largest}, no disk"),
+        disks if disks < count => format!("{largest}, only {}", counted(disks.into(), "disk")),
+        _ => largest,
     }
 }
 
@@ -63,7 +69,7 @@ pub fn at_risk(volume: &VolumeStatus) -> String {
 
 /// Describes the setting and the states of a retention, such as `30 d 0 h, 720 states`.
 pub fn retained_states(retention: &Retention) -> String {
-    let states = qsfs_proto::units::counted(retention.states, "state");
+    let states = counted(retention.states, "state");
     format!("{}, {states}", units::seconds(retention.retain_ms / 1_000))
 }
 
@@ -91,7 +97,7 @@ fn held_at(retention: &Retention, now_ms: u64) -> String {
 #[doc(hidden)]
 pub fn forecast_line(status: &Status) -> Option<String> {
     let days = status.full_in_s? / (24 * 3_600);
-    let days_text = qsfs_proto::units::counted(days, "day");
+    let days_text = counted(days, "day");
     (days < 3_650).then(|| format!("space: full in {days_text} at the recent growth"))
 }
 
@@ -109,7 +115,7 @@ fn rebalancing(status: &RebalanceStatus) -> String {
         Some(cause) => format!("waiting for {cause}"),
         None => format!("moving {}/s", units::bytes(status.bytes_per_s)),
     };
-    let points = qsfs_proto::units::counted(status.spread_points, "point");
+    let points = counted(status.spread_points, "point");
     format!("rebalancing: backends differ by {points}, {progress}")
 }
 
@@ -154,6 +160,29 @@ pub fn bad_shards_line(status: &Status) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn what_may_still_fail_includes_the_limits_if_metad_knows_them() {
+        let budget = |locations, nodes, backends| qsfs_proto::status::LossBudget {
+            locations,
+            nodes,
+            backends,
+        };
+        for (left, text) in [
+            (None, "2 locations"),
+            (Some(budget(2, 2, 1)), "2 locations, only 1 disk"),
+            (Some(budget(1, 1, 0)), "1 location, no disk"),
+            (Some(budget(0, 0, 4)), "4 backends"),
+            (Some(budget(0, 0, 0)), "nothing"),
+        ] {
+            let volume = VolumeStatus {
+                loss_budget: budget(2, 2, 4),
+                may_still_fail: left,
+                ..VolumeStatus::default()
+            };
+            assert_eq!(may_still_fail(&volume), text);
+        }
+    }
 
     #[test]
     fn held_space_is_shown_with_the_time_until_it_is_freed() {

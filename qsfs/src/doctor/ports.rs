@@ -8,6 +8,7 @@ use futures::{StreamExt as _, stream};
 use qsfs_admin::connection::ClusterConnection;
 use qsfs_proto::api::{Intent, Member};
 use qsfs_proto::dial::reach_agent;
+use qsfs_proto::internal::probe_clock;
 use qsfs_proto::tls::{AGENT_SERVER_NAME, METAD_SERVER_NAME};
 use qsfs_zstor::id::LocationName;
 use rustls::ClientConfig;
@@ -195,11 +196,16 @@ async fn unreachable_metads(
         .iter()
         .map(|member| prober.diagnose(&member.address));
     let (silent, ports) = tokio::join!(silent_members(connection, &members), join_all(probes));
-    let problems = members.iter().zip(ports).filter_map(|(member, port)| {
+    let silent = &silent;
+    let problems = members.iter().zip(ports).map(async |(member, port)| {
         let reason = match port {
             Err(fault) => fault.to_string(),
             Ok(()) if silent.iter().any(|other| other.address == member.address) => {
-                "the port is open, but a request has failed; see the log of that node".to_owned()
+                match probe_clock(&member.address, prober.server_name, prober.tls).await {
+                    Some(fault) => format!("its clock {fault}; check `date` there"),
+                    None => "the port is open, but a request has failed; see the log of that node"
+                        .to_owned(),
+                }
             }
             Ok(()) => return None,
         };
@@ -208,7 +214,7 @@ async fn unreachable_metads(
             member.name, member.address
         ))
     });
-    Ok(problems.collect())
+    Ok(join_all(problems).await.into_iter().flatten().collect())
 }
 
 /// Returns the members that answer none of several requests.

@@ -1,19 +1,27 @@
 //! The status on one screen of 80 columns and 24 lines. If not everything fits, what needs attention comes first.
+//!
+//! A finding ends with its advice, so it is wrapped and never cut. A terminal gets as many whole findings as fit, and
+//! at least one. A pipe gets all of them, because whoever reads a mail or a log cannot ask for more.
 
 use crate::output::{TextTable, printable};
 use crate::units;
-use console::{style, truncate_str};
+use console::{measure_text_width, style, truncate_str};
 use qsfs_admin::status_text::{self, shared, tail};
 use qsfs_proto::api::Freshness;
 use qsfs_proto::api::TailReport;
 use qsfs_proto::status::{Finding, Status, StatusVerdict, VolumeStatus};
 use std::cmp::Reverse;
+use std::collections::BTreeSet;
 
 const COLUMNS: usize = 80;
 /// Lines that the status may take. The last line of the screen is left for the prompt.
 const LINES: usize = 23;
-/// The tables get this many lines if that leaves a line for the findings, however many findings there are.
-const TABLE_LINES_MIN: usize = 8;
+/// The tables get this many lines, however many findings there are.
+const TABLE_LINES_MIN: usize = 6;
+/// Number of reasons that are shown for what may still fail.
+const LIMITS_MAX: usize = 3;
+/// What the further lines of a wrapped text begin with.
+const INDENT: &str = "    ";
 /// Lines for followers, shared mounts and their locks together.
 const MOUNT_LINES_MAX: usize = 4;
 const LOCK_LINES_MAX: usize = 2;
@@ -45,8 +53,19 @@ fn limit(mut lines: Vec<String>, most: usize) -> Vec<String> {
     lines
 }
 
-pub(super) fn render(status: &Status, stale: Option<Freshness>, now_ms: u64) -> String {
-    let verdict = format!("{:<56}{}", super::verdict(status), units::date(now_ms));
+/// What the screen depends on besides the status.
+pub(super) struct Circumstances {
+    /// Set if the status was read without a quorum.
+    pub(super) stale: Option<Freshness>,
+    pub(super) now_ms: u64,
+    /// The sentence about the clock of this machine, if it is wrong.
+    pub(super) wrong_clock: Option<String>,
+    pub(super) is_terminal: bool,
+}
+
+pub(super) fn render(status: &Status, circumstances: &Circumstances) -> String {
+    let date = units::date(circumstances.now_ms);
+    let verdict = format!("{:<56}{date}", super::verdict(status));
     let mut summary = vec![
         at_risk(&status.volumes),
         status_text::resilver_line(&status.resilver),
@@ -63,16 +82,28 @@ pub(super) fn render(status: &Status, stale: Option<Freshness>, now_ms: u64) -> 
     summary.extend(limit(uploads(&status.volumes), UPLOAD_LINES_MAX));
     summary.extend(limit(retentions(&status.volumes), RETENTION_LINES_MAX));
     summary.extend(mounts(&status.volumes));
-    summary.extend(stale.map(super::stale_line));
+    summary.extend(circumstances.stale.map(super::stale_line));
+    summary.extend(
+        circumstances
+            .wrong_clock
+            .iter()
+            .flat_map(|line| wrap("", line)),
+    );
     let volumes = volumes(status);
+    let limits = limits(&status.volumes);
     let locations = locations(status);
-    // The verdict and two empty lines take three lines.
-    let mut room = LINES - summary.len() - 3;
     let table_lines = (volumes.len() + locations.len()).min(TABLE_LINES_MIN);
-    let findings = findings(&status.findings, room.saturating_sub(table_lines).max(1));
-    room -= findings.len();
-    let volumes = limit(volumes, room.saturating_sub(locations.len()).max(room / 2));
+    // The verdict and two empty lines take three lines.
+    let room = LINES.saturating_sub(summary.len() + limits.len() + 3);
+    let finding_lines = match circumstances.is_terminal {
+        true => room.saturating_sub(table_lines),
+        false => usize::MAX,
+    };
+    let findings = findings(&status.findings, finding_lines);
+    let room = room.saturating_sub(findings.len()).max(table_lines);
+    let mut volumes = limit(volumes, room.saturating_sub(locations.len()).max(room / 2));
     let locations = limit(locations, room - volumes.len());
+    volumes.extend(limits);
     let mut lines = vec![coloured(&cut(&verdict, COLUMNS), status.verdict)];
     lines.extend(findings);
     lines.extend(
@@ -84,24 +115,55 @@ pub(super) fn render(status: &Status, stale: Option<Freshness>, now_ms: u64) -> 
     lines.join("\n") + "\n"
 }
 
-fn findings(findings: &[Finding], room: usize) -> Vec<String> {
-    let each = (room / findings.len().max(1)).max(1);
-    let lines = findings.iter().flat_map(|finding| {
-        let mut lines = vec![format!("  {} {}:", finding.name, finding.subject)];
-        for word in finding.text.split(' ') {
-            let is_last = lines.len() == each;
+/// Breaks a text into lines between words. A command in backticks stays on one line if it fits, so that it can be
+/// copied. A word that is longer than a line is left to the terminal.
+fn wrap(first_indent: &str, text: &str) -> Vec<String> {
+    let text = printable(text);
+    let mut lines: Vec<String> = Vec::new();
+    let mut is_in_command = false;
+    let ends_phrase = |char: char| {
+        is_in_command ^= char == '`';
+        char == ' ' && !is_in_command
+    };
+    for phrase in text.split(ends_phrase) {
+        let is_too_long = INDENT.len() + measure_text_width(phrase) > COLUMNS;
+        for part in phrase.split(|char| char == ' ' && is_too_long) {
             match lines.last_mut() {
-                Some(line) if is_last || line.len() + word.len() < COLUMNS => {
-                    line.extend([" ", word])
+                None => lines.push(format!("{first_indent}{part}")),
+                Some(line) if measure_text_width(line) + measure_text_width(part) < COLUMNS => {
+                    line.extend([" ", part]);
                 }
-                _ => lines.push(format!("    {word}")),
+                Some(_) => lines.push(format!("{INDENT}{part}")),
             }
         }
-        lines
-            .into_iter()
-            .map(|line| coloured(&cut(&line, COLUMNS), finding.severity))
-    });
-    limit(lines.collect(), room)
+    }
+    lines
+}
+
+/// The lines of the first findings that fit into `room` lines, and at least those of the first one.
+fn findings(findings: &[Finding], room: usize) -> Vec<String> {
+    let mut lines = Vec::new();
+    for (shown, finding) in findings.iter().enumerate() {
+        let text = format!("{} {}: {}", finding.name, finding.subject, finding.text);
+        let wrapped = wrap("  ", &text);
+        let left = findings.len() - shown;
+        // Unless this is the last finding, a line must remain to say that others are left out.
+        if shown > 0 && lines.len() + wrapped.len() + usize::from(left > 1) > room {
+            lines.push(format!("  … and {left} more: qsfs status --all"));
+            break;
+        }
+        lines.extend(wrapped.iter().map(|line| coloured(line, finding.severity)));
+    }
+    lines
+}
+
+/// The reasons why less may fail than the shards survive. Most volumes have the same reasons.
+fn limits(volumes: &[VolumeStatus]) -> Vec<String> {
+    let all = volumes.iter().flat_map(|volume| &volume.limited_by);
+    let distinct = all.collect::<BTreeSet<_>>().into_iter();
+    let lines = distinct.map(|reason| wrap("", &format!("limit: {reason}")).join("\n"));
+    let shown = limit(lines.collect(), LIMITS_MAX).join("\n");
+    shown.lines().map(str::to_owned).collect()
 }
 
 /// The locks that programs wait for, the shared mounts and the followers. The longest waits, the leading mounts, the
@@ -235,66 +297,4 @@ fn locations(status: &Status) -> Vec<String> {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use qsfs_proto::api::SharedReport;
-    use qsfs_proto::status::{BackendStatus, SharedMountStatus};
-
-    #[test]
-    fn any_cluster_fits_the_screen() {
-        let long = "a long \x1b[2J text\n".repeat(40);
-        let first = qsfs_admin::status::unknown_status(&anyhow::anyhow!("{long}")).status;
-        let report = SharedReport {
-            lock_waits: vec![Default::default()],
-            ..SharedReport::default()
-        };
-        let counts = [0, 1, 2, 5, 12, 50];
-        for findings in counts {
-            for volumes in counts {
-                for locations in counts {
-                    let volume = VolumeStatus {
-                        name: long.clone(),
-                        writer: Some(long.clone()),
-                        to_reencode: 1,
-                        upload: Some(Default::default()),
-                        retention: Some(Default::default()),
-                        followers: vec![Default::default()],
-                        shared_mounts: vec![SharedMountStatus::new(long.clone(), report.clone())],
-                        ..VolumeStatus::default()
-                    };
-                    let backend = |number: usize| BackendStatus {
-                        location: number.to_string(),
-                        ..BackendStatus::default()
-                    };
-                    let status = Status {
-                        findings: vec![first.findings[0].clone(); findings],
-                        volumes: vec![volume; volumes],
-                        backends: (0..locations).map(backend).collect(),
-                        ..first.clone()
-                    };
-                    let text = render(
-                        &status,
-                        Some(Freshness {
-                            applied: 1,
-                            age_ms: None,
-                        }),
-                        0,
-                    );
-                    assert!(
-                        text.lines().count() <= LINES && !text.contains("\x1b[2J"),
-                        "{text}"
-                    );
-                    assert!(
-                        text.lines()
-                            .all(|line| console::measure_text_width(line) <= COLUMNS),
-                        "{text}"
-                    );
-                    assert!(
-                        text.contains("VOLUME") && text.contains("LOCATION"),
-                        "{text}"
-                    );
-                }
-            }
-        }
-    }
-}
+mod tests;

@@ -104,7 +104,7 @@ fn an_unreachable_agent_is_down_until_its_address_is_corrected() {
             named && state("n1") == Some("up") && state("n2") == Some("down")
         });
     };
-    unreachable(&cluster, [&nowhere, "--advertise"]);
+    unreachable(&cluster, [&nowhere, "agent set-address"]);
     assert_eq!(cluster.daemons.stop("n2"), Some(0));
     // Another agent answers at this address.
     cluster

@@ -78,6 +78,7 @@ mod slow_links;
 mod smallest_cluster;
 mod snapshots;
 mod soak;
+mod status_promises;
 mod storage_limit;
 mod stranded_data;
 mod volume_changes;

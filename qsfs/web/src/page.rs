@@ -104,6 +104,7 @@ fn volumes(status: &Status) -> Markup {
                         dt { "Held" } dd { (status_text::held(retention)) }
                     }
                     dt { "May still fail" } dd { (status_text::may_still_fail(volume)) }
+                    @for limit in &volume.limited_by { dt { "Limit" } dd { (limit) } }
                     dt { "Writer" } dd { (volume.writer.as_deref().unwrap_or("none")) }
                 }
                 (shared_mounts(volume))

@@ -24,6 +24,8 @@ pub struct NodeInfo {
     pub disk_free_bytes: u64,
     /// Size of that disk in bytes.
     pub disk_bytes: u64,
+    /// The disks below the data directory, named like those of backends.
+    pub disks: Vec<String>,
     /// End of the node's certificate.
     pub certificate_expires_ms: u64,
     /// Lifetime of that certificate.

@@ -291,6 +291,8 @@ pub(crate) fn backend_facts(term: &LeaderTerm, now_ms: u64) -> Vec<BackendFacts>
             0 => term.deleting.on(facts.backend),
             _ => 0,
         },
+        // Only the status needs these names, and mounts ask often.
+        disks: Vec::new(),
         ..facts.clone()
     })
     .collect()

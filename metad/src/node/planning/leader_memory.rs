@@ -61,6 +61,8 @@ pub struct LeaderTerm {
     /// The newest plan, from which the status takes what repairs wait for.
     pub plan: Plan,
     pub(crate) stored_backup: crate::stored_backup::writer::StoredBackupState,
+    pub(crate) kit_gaps: crate::node::status::KitGapAges,
+    pub(crate) clock_faults: crate::node::status::ClockFaults,
     pub(crate) repairs: RepairProgress,
     pub(crate) rebalancer: Rebalancer,
     serial: u64,

@@ -1,7 +1,7 @@
 //! Findings about the metads themselves. Every text ends with what to do.
 
-use super::certificates;
 use super::findings::StatusInputs;
+use super::{certificates, clocks};
 use crate::backup;
 use crate::node::membership::members::UNKNOWN_LOCATION;
 use crate::node::peers::node_info::NodeInfo;
@@ -9,6 +9,7 @@ use qsfs_proto::api::Member;
 use qsfs_proto::ca::LEAF_VALIDITY;
 use qsfs_proto::clock::millis;
 use qsfs_proto::status::{Finding, FindingKind, StatusVerdict};
+use qsfs_proto::units;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -143,6 +144,8 @@ fn check_backups(member: &Member, info: &NodeInfo, now_ms: u64, found: &mut Vec<
             text,
         ));
     }
+    // The node has dated its backups and its start by its own clock.
+    let now_ms = now_ms.saturating_add_signed(info.clock_ahead_ms);
     let since_ms = now_ms.saturating_sub(state.newest_ms.max(info.started_ms));
     let late = backup::INTERVAL * BACKUP_LATE_INTERVALS;
     if info.started_ms > 0 && since_ms > millis(late) {
@@ -201,22 +204,24 @@ fn check_certificate(member: &Member, info: &NodeInfo, now_ms: u64, found: &mut 
     certificates::check_expiry((&whose, subject), (ends_ms, life_ms), now_ms, advice, found);
 }
 
+/// Says how a clock differs from that of the cluster, if it differs too much.
+pub(super) fn clock_error(ahead_ms: i64) -> Option<String> {
+    let off_ms = ahead_ms.unsigned_abs();
+    let side = if ahead_ms < 0 { "behind" } else { "ahead of" };
+    let off = units::seconds(off_ms / 1_000);
+    (off_ms >= millis(CLOCK_OFF)).then(|| format!("is {off} {side} that of the cluster"))
+}
+
 /// Adds a finding if the clock of a node is off. The other nodes outvote it, but it checks certificates against its own
 /// clock, and a second wrong clock may make a majority.
 fn check_clock(member: &Member, info: &NodeInfo, found: &mut Vec<Finding>) {
-    let off_ms = info.clock_ahead_ms.unsigned_abs();
-    if off_ms < millis(CLOCK_OFF) {
+    let Some(error) = clock_error(info.clock_ahead_ms) else {
         return;
-    }
-    let side = match info.clock_ahead_ms {
-        ..0 => "behind",
-        _ => "ahead of",
     };
     let text = format!(
-        "the clock of metad {} is {} s {side} that of the leader: find out which one is wrong (date), and synchronise \
-         it (NTP)",
+        "the clock of metad {} {error}. {}",
         member.name,
-        off_ms / 1_000
+        clocks::ADVICE
     );
     found.push(Finding::new(
         FindingKind::MetadClock,

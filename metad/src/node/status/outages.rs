@@ -10,6 +10,8 @@ use qsfs_proto::status::{Finding, FindingKind, StatusVerdict};
 use qsfs_proto::units;
 use std::collections::BTreeMap;
 
+const REJOIN: &str = "A reinstalled machine takes its disks back with the same `qsfs agent join`";
+
 type LoadedBackend = (Backend, BackendLoad);
 
 /// Reports the largest unit that does not answer: a location, a node or a backend.
@@ -34,7 +36,7 @@ pub(super) fn find(inputs: &StatusInputs<'_>, found: &mut Vec<Finding>) {
                 .iter()
                 .any(|(backend, _)| failure(inputs, backend).is_none())
         {
-            let advice = advice(inputs, &all, "Start its agents");
+            let advice = advice(inputs, &all, &format!("Start its agents. {REJOIN}"));
             let text =
                 format!("location {location} is down: none of its backends answers. {advice}");
             warn(FindingKind::LocationDown, location.to_string(), text);
@@ -50,7 +52,7 @@ pub(super) fn find(inputs: &StatusInputs<'_>, found: &mut Vec<Finding>) {
                     .iter()
                     .all(|(backend, _)| failure(inputs, backend).is_none())
             {
-                let advice = advice(inputs, &silent, "Start its agent, or repair the machine");
+                let advice = advice(inputs, &silent, &format!("Start its agent. {REJOIN}"));
                 let text = format!("node {node} at {location} does not answer. {advice}");
                 warn(FindingKind::NodeDown, format!("{location}/{node}"), text);
                 continue;

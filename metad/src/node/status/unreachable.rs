@@ -45,8 +45,8 @@ pub(super) fn find(inputs: &StatusInputs<'_>, found: &mut Vec<Finding>) {
         let text = if *by_metad {
             format!(
                 "{place} cannot be reached at {endpoint} ({checker} reports: {problem}), so it counts as down with \
-                 {backends}. Open that port, or correct the address: qsfs agent serve --data DIR --advertise \
-                 HOST:PORT"
+                 {backends}. Open that port, or correct the address on that machine: \
+                 `qsfs agent set-address HOST:PORT --apply`"
             )
         } else {
             format!(

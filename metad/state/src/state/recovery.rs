@@ -26,6 +26,12 @@ impl VolumeRecovery {
     pub fn label_secret(self) -> Option<Secret> {
         self.secret.filter(|_| !self.kit_refused)
     }
+
+    /// Whether an admin has forbidden the kit to open the label.
+    #[doc(hidden)]
+    pub const fn is_kit_refused(&self) -> bool {
+        self.kit_refused
+    }
 }
 
 pub(super) fn key(id: VolumeId) -> RowKey {

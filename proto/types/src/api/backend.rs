@@ -117,6 +117,13 @@ pub struct BackendFacts {
     /// not given up either.
     #[serde(default)]
     pub is_starting: bool,
+    /// The disks below a hosted backend. Backends with the same entry fail together, also those of different agents.
+    /// Older agents report none, and metad does not pass them on.
+    #[serde(default)]
+    pub disks: Vec<String>,
+    /// The type of the backend's filesystem if it may not keep what was synced, such as `fuse.rclone`; otherwise empty.
+    #[serde(default)]
+    pub unsafe_filesystem: String,
 }
 
 impl BackendFacts {

@@ -136,6 +136,18 @@ fn each_trouble_has_its_name() {
     assert_eq!(newer, one("METAD_VERSIONS", "metad", Warning));
 }
 
+/// A node that had started in 1970 was said to have written no backup for 499,608 hours.
+#[test]
+fn a_wrong_clock_does_not_make_backups_old() {
+    let in_1970 = told(|_, info| {
+        info.started_ms = 1_000;
+        info.backup.newest_ms = 0;
+        info.clock_ms = 60_000;
+        *info = info.clone().heard_at(NOW_MS);
+    });
+    assert_eq!(in_1970, one("METAD_CLOCK", "m2", StatusVerdict::Warning));
+}
+
 /// After two of three metads were removed, or the cluster was restored, the status was OK with a single metad.
 #[test]
 fn fewer_than_three_metads_are_told_but_not_to_who_has_just_begun() {

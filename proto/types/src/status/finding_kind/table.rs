@@ -72,15 +72,18 @@ findings! {
         meaning: "No backend of a location answers. Data stays readable within the loss budget, and new data is stored \
             below policy.",
         advice: "Start its agents (`systemctl start qsfs-agent`, or `qsfs agent serve`); repairs follow automatically. \
-            After `--lost-after`, its shards are rebuilt elsewhere. If it is gone for good, run `qsfs backend retire` \
-            for its backends.",
+            After `--lost-after`, its shards are rebuilt elsewhere. A reinstalled machine takes its disks back with \
+            the same `qsfs agent join` as at first. If the disks are gone for good, run `qsfs backend retire` for \
+            their backends.",
     }
     NodeDown {
         name: "NODE_DOWN",
         section: Storage,
         meaning: "No backend of one node answers.",
         advice: "Start its agent (`systemctl start qsfs-agent`, or `qsfs agent serve`). After `--lost-after`, its \
-            shards are rebuilt elsewhere. If it is gone for good, run `qsfs backend retire` for its backends.",
+            shards are rebuilt elsewhere. If only its system disk is lost, run the same `qsfs agent join` as at first, \
+            and it takes its disks back: see \"Reinstall a machine or move its disks\" in the manual. If the disks are \
+            gone for good, run `qsfs backend retire` for their backends.",
     }
     BackendDown {
         name: "BACKEND_DOWN",
@@ -104,8 +107,16 @@ findings! {
         section: Storage,
         meaning: "An agent sends heartbeats, but other agents cannot connect to it. If metad cannot either, its \
             backends count as down.",
-        advice: "Open the port in the firewall, or correct the address: `qsfs agent serve --data DIR --advertise \
-            HOST:PORT`.",
+        advice: "Open the port in the firewall, or correct the address on the agent's machine: `qsfs agent set-address \
+            HOST:PORT --apply`.",
+    }
+    AgentClock {
+        name: "AGENT_CLOCK",
+        section: Storage,
+        meaning: "The clock of an agent differs from the cluster's by more than 30 seconds. If it is so wrong that the \
+            agent refuses certificates, its backends count as down.",
+        advice: "Check `date` on that machine, and let NTP correct it (`timedatectl set-ntp true`). A running agent \
+            then returns by itself.",
     }
     BackendUnsynced {
         name: "BACKEND_UNSYNCED",
@@ -114,6 +125,15 @@ findings! {
             pieces.",
         advice: "Start it with `--sync`, write `synced = true` below its `[[attached]]` in `agent.toml`, and restart \
             the agent. After a power failure, run `qsfs scrub start`.",
+    }
+    BackendFilesystem {
+        name: "BACKEND_FILESYSTEM",
+        section: Storage,
+        meaning: "A backend is on a filesystem that may not keep what was synced: in memory, on a FUSE filesystem such \
+            as rclone or s3fs, or mounted with an option such as `nobarrier`. A crash there can lose confirmed data, \
+            so \"may still fail\" counts the backend as failed.",
+        advice: "Add a local disk (`qsfs backend attach`), and move the shards there with `qsfs backend drain ID \
+            --apply`. If the text names a mount option, mount the disk without it, and restart the agent.",
     }
     BackendFull {
         name: "BACKEND_FULL",
@@ -211,6 +231,15 @@ findings! {
             backends.",
         advice: "Bring backends back, make room, or upgrade the agents. Check that the metadata nodes reach the \
             agents.",
+    }
+    KitCannotRecover {
+        name: "KIT_CANNOT_RECOVER",
+        section: Metadata,
+        meaning: "After the loss of all metadata nodes, the recovery kits might not bring the cluster back. Its label \
+            is on no backend or at too few places, or a kit does not open it.",
+        advice: "Do what the text says. Attached 0-dbs hold no label, so give their agents a small directory as well \
+            (`qsfs backend attach DIR=1GiB --apply`). Until then, keep a metadata backup on another machine (`qsfs \
+            metad backup --data DIR --to FILE`).",
     }
     PushBlocked {
         name: "PUSH_BLOCKED",
@@ -332,9 +361,10 @@ findings! {
     MetadClock {
         name: "METAD_CLOCK",
         section: Metadata,
-        meaning: "The clocks of two metadata nodes differ by more than 30 seconds. The cluster follows the majority, \
-            so a second wrong clock can end retention and grace periods early.",
-        advice: "Compare `date` on these machines, and let NTP correct the wrong clock.",
+        meaning: "The clock of a metadata node differs from the others by more than 30 seconds. The cluster follows \
+            the majority, so a second wrong clock can end retention and grace periods early. A node whose clock is so \
+            wrong that it refuses certificates takes no part.",
+        advice: "Compare `date` on these machines, and let NTP correct the wrong clock (`timedatectl set-ntp true`).",
     }
     MetadVersions {
         name: "METAD_VERSIONS",

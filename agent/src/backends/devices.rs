@@ -1,0 +1,88 @@
+//! Keeps track of the disks and the filesystem below each hosted backend. Heartbeats report them, so that the status
+//! counts backends that fail together as one.
+
+use super::problem::BackendProblem;
+use super::{BackendUsage, HealthProbe, OwnBackend, disks};
+use crate::config::HostedConfig;
+use async_trait::async_trait;
+use parking_lot::Mutex;
+use qsfs_disk::internal::DirectoryDevice;
+use qsfs_proto::process;
+use qsfs_proto::ticks::next_tick;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+use tokio::task::spawn_blocking;
+
+/// Time between two checks whether a backend has got another device.
+const LOOK_EVERY: Duration = Duration::from_secs(2);
+
+/// Wraps the probe of a hosted backend. It examines the directory whenever the backend becomes healthy, because its
+/// disk may have been mounted or replaced in the meantime.
+pub(crate) struct DeviceProbe<P> {
+    inner: P,
+    dir: PathBuf,
+    device: Mutex<DirectoryDevice>,
+    /// Whether the backend has been healthy ever since `device` was found.
+    is_current: AtomicBool,
+}
+
+impl<P> DeviceProbe<P> {
+    pub(crate) fn new(inner: P, dir: &Path) -> Self {
+        Self {
+            inner,
+            dir: dir.to_owned(),
+            device: Mutex::default(),
+            is_current: AtomicBool::new(false),
+        }
+    }
+}
+
+#[async_trait]
+impl<P: HealthProbe> HealthProbe for DeviceProbe<P> {
+    async fn probe(&self) -> Result<BackendUsage, BackendProblem> {
+        // Clear the flag first, so that it also stays clear if the caller gives up waiting.
+        let was_current = self.is_current.swap(false, Ordering::Relaxed);
+        let usage = self.inner.probe().await?;
+        // A usage with an age comes from a disk that is spinning up, and does not answer yet.
+        if !was_current && usage.age.is_zero() {
+            let dir = self.dir.clone();
+            let found = spawn_blocking(move || DirectoryDevice::of(&dir)).await;
+            *self.device.lock() = found.unwrap_or_default();
+        }
+        let is_current = was_current || usage.age.is_zero();
+        self.is_current.store(is_current, Ordering::Relaxed);
+        Ok(usage)
+    }
+
+    fn device(&self) -> DirectoryDevice {
+        self.device.lock().clone()
+    }
+}
+
+/// Returns the warning for a backend directory whose filesystem may lose what was synced.
+pub(super) fn filesystem_warning(dir: &Path, device: &DirectoryDevice) -> Option<String> {
+    let filesystem = device.unsafe_filesystem.as_ref()?;
+    Some(format!(
+        "{} is on {filesystem}, which may not keep what was synced, so a crash can lose confirmed data; use a local \
+         disk, and see `qsfs explain BACKEND_FILESYSTEM`",
+        dir.display()
+    ))
+}
+
+/// Keeps the warnings about disks in the report of this process current, for `qsfs doctor`. Runs until it is dropped.
+pub(crate) async fn report_warnings(hosted: Vec<HostedConfig>, backends: Vec<OwnBackend>) {
+    let mut reported = None;
+    loop {
+        let devices = backends.iter().map(|backend| backend.probe.device());
+        let devices = Some(devices.collect::<Vec<_>>());
+        if devices != reported {
+            reported = devices;
+            let hosted = hosted.clone();
+            if let Ok(warnings) = spawn_blocking(move || disks::warnings(&hosted)).await {
+                process::describe(|own| own.warnings = warnings);
+            }
+        }
+        next_tick(LOOK_EVERY).await;
+    }
+}
