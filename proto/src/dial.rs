@@ -9,6 +9,7 @@ use crate::units::seconds;
 use async_trait::async_trait;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
+use qsfs_link::internal::TrustedStream;
 use qsfs_zstor::id::{LocationName, NodeName};
 use rustls::{CertificateError, ClientConfig};
 use rustls_pki_types::ServerName;
@@ -124,8 +125,10 @@ impl Dial for TlsDial {
         let shake = |target: SocketAddr| {
             let connector = connector.clone();
             let name = name.clone();
+            let identity = self.identity.clone();
+            let authority = move || identity.as_ref().map(LiveIdentity::authority_fingerprint);
             async move {
-                let stream = connect_tcp(target, round_trip).await?;
+                let stream = TrustedStream::new(connect_tcp(target, round_trip).await?, authority);
                 connector
                     .connect(name, stream)
                     .await
@@ -134,7 +137,7 @@ impl Dial for TlsDial {
         };
         let targets = lookup_host(address).await?;
         let stream = first_of(targets, shake).await?;
-        let local = stream.get_ref().0.local_addr().ok();
+        let local = stream.get_ref().0.get_ref().local_addr().ok();
         *self.local.lock().unwrap_or_else(PoisonError::into_inner) = local;
         Ok(Box::new(stream))
     }

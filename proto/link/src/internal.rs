@@ -2,3 +2,4 @@
 
 pub use crate::listen::listen;
 pub use crate::socket::lacks_bbr;
+pub use crate::trust::{TrustedStream, announce_new_authority};

@@ -18,6 +18,7 @@ mod scheduler;
 mod socket;
 mod stream;
 mod throttle;
+mod trust;
 mod windows;
 
 pub use class::{Class, SharedClass};

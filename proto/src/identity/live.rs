@@ -59,7 +59,8 @@ impl LiveIdentity {
         self.lock().generation
     }
 
-    /// Uses another certificate of the same identity for new connections. Existing connections stay open.
+    /// Uses another certificate of the same identity for new connections. Existing connections stay open, unless
+    /// the certificate is of another authority: then the connections that this process has opened end.
     pub fn replace(&self, identity: Identity) -> Result<(), IdentityError> {
         if *identity.peer() != self.peer {
             return Err(IdentityError::OtherIdentity {
@@ -69,10 +70,20 @@ impl LiveIdentity {
         }
         let certified = Arc::new(tls::certified(&identity)?);
         let mut current = self.lock();
+        let has_followed = identity.authority() != current.identity.authority();
         current.identity = identity;
         current.certified = certified;
         current.generation += 1;
+        drop(current);
+        if has_followed {
+            qsfs_link::internal::announce_new_authority();
+        }
         Ok(())
+    }
+
+    /// The fingerprint of the authority that this identity trusts now.
+    pub(crate) fn authority_fingerprint(&self) -> [u8; 32] {
+        self.lock().identity.authority().fingerprint
     }
 
     fn certified(&self) -> Arc<CertifiedKey> {

@@ -1,5 +1,6 @@
 //! The guide for a stolen metadata node, under load and with one machine away, and the recoveries afterwards.
 
+mod connections;
 mod released;
 mod thief;
 

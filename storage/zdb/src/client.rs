@@ -4,6 +4,7 @@
 //! - An operation fails if its connection moves no byte for a time, and never because it is slow or has to wait for
 //!   other operations. So callers need no deadline of their own.
 //! - Such a connection is dropped, because later answers would be matched to the wrong requests.
+//! - A connection with TLS ends when this process gets a certificate of another authority.
 //! - The total size of values in transit is limited.
 //! - If the answer to a SET or DEL is missing, the result is [`ClientError::Timeout`]: the outcome
 //!   is *unknown*.
@@ -25,6 +26,7 @@ use bytes::Bytes;
 use pipeline::Request;
 use pool::{Delivery, Pool, Retry};
 use qsfs_link::Class;
+use qsfs_link::internal::TrustedStream;
 use redis::Value;
 use std::ops::Range;
 use std::sync::Arc;
@@ -37,6 +39,18 @@ pub struct ClientTls {
     pub config: Arc<rustls::ClientConfig>,
     /// The name that the server's certificate must have.
     pub server_name: String,
+}
+
+impl ClientTls {
+    /// Wraps a stream so that it ends when the client follows a new authority. The last certificate of the client's own
+    /// chain is that of the authority, and stays the same when the client's certificate is only renewed.
+    pub(crate) fn while_trusted<S>(&self, stream: S) -> TrustedStream<S> {
+        let resolver = Arc::clone(&self.config.client_auth_cert_resolver);
+        TrustedStream::new(stream, move || {
+            let own = resolver.resolve(&[], &[])?;
+            own.cert.iter().skip(1).next_back().cloned()
+        })
+    }
 }
 
 /// A password. Its `Debug` output hides the text.

@@ -14,6 +14,7 @@ use crate::client::{
     CONNECT_ROUND_TRIPS, ClientError, ClientTls, FIRST_ROUND_TRIP, HANDSHAKE_ROUND_TRIPS,
 };
 use crate::keepalive::enable_keepalive;
+use qsfs_link::internal::TrustedStream;
 use qsfs_link::{Class, PacedStream, SharedClass, TcpState};
 use rustls::pki_types::ServerName;
 use std::io::{self, IoSlice};
@@ -54,7 +55,9 @@ pub struct RelayName {
 /// A connection to another mount. Written bytes may stay in a buffer until they are flushed. The agent ends the
 /// connection after two minutes without a byte in either direction.
 #[derive(Debug)]
-pub struct RelayStream(Box<TlsStream<PacedStream>>);
+pub struct RelayStream(Box<AgentStream>);
+
+type AgentStream = TlsStream<TrustedStream<PacedStream>>;
 
 /// Parks one connection at the agent, and completes when a mount that dials `name` is paired with it. The certificate
 /// must hold the lease of the volume. Dropping the future closes the connection.
@@ -120,16 +123,14 @@ async fn open(address: &RelayAddress, request: RelayRequest) -> Result<RelayStre
 }
 
 /// Returns a TLS connection that has asked for the relay, and its round trip.
-async fn connect(
-    address: &RelayAddress,
-    class: Class,
-) -> io::Result<(Box<TlsStream<PacedStream>>, Duration)> {
+async fn connect(address: &RelayAddress, class: Class) -> io::Result<(Box<AgentStream>, Duration)> {
     let time_limit = CONNECT_TIMEOUT + FIRST_ROUND_TRIP * CONNECT_ROUND_TRIPS;
     let stream = within(time_limit, TcpStream::connect(&address.endpoint)).await?;
     stream.set_nodelay(true)?;
     enable_keepalive(&stream)?;
     let round_trip = TcpState::of(&stream).map_or(FIRST_ROUND_TRIP, |state| state.round_trip);
     let stream = PacedStream::new(stream, SharedClass::new(class))?;
+    let stream = address.tls.while_trusted(stream);
     let mut config = rustls::ClientConfig::clone(&address.tls.config);
     config.alpn_protocols = vec![wire::ALPN.to_vec()];
     let name = ServerName::try_from(address.tls.server_name.clone()).map_err(io::Error::other)?;

@@ -268,7 +268,7 @@ async fn start_tls<S: AsyncStream + 'static>(
     let stream = tokio_rustls::TlsConnector::from(tls.config.clone())
         .connect(
             name,
-            BufReader::with_capacity(crate::TLS_READ_BYTES, stream),
+            BufReader::with_capacity(crate::TLS_READ_BYTES, tls.while_trusted(stream)),
         )
         .await
         .map_err(|error| unreachable(config, format!("TLS handshake: {error}")))?;
