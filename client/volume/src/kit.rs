@@ -1,8 +1,10 @@
 //! The recovery kit: with this file and the cluster, a volume can be recovered on another machine.
 //!
-//! It is a text file of mode 0600; `kit/text.rs` describes its format. It contains the volume key, which is never sent
-//! anywhere, logged or printed.
+//! It is a text file of mode 0600; `kit/text.rs` describes its format, and `kit/paper.rs` that of a paper kit.
+//! It contains the volume key, which is never sent anywhere, logged or printed.
 
+mod explanation;
+mod paper;
 pub mod parts;
 mod rotation;
 mod text;
@@ -163,7 +165,13 @@ impl RecoveryKit {
     /// Returns the text of a paper kit, which has the keys but no certificate.
     #[doc(hidden)]
     pub fn to_paper(&self) -> Zeroizing<String> {
-        self.fields().for_paper().to_text()
+        paper::write(&self.fields())
+    }
+
+    /// Returns the text that [`Self::save`] writes.
+    #[doc(hidden)]
+    pub fn to_file_text(&self) -> Zeroizing<String> {
+        self.fields().to_file()
     }
 
     /// Parses the text of a kit. `path` is only used in error messages.
@@ -263,7 +271,7 @@ impl RecoveryKit {
 
     /// Writes the kit durably and atomically, with mode 0600 and a second copy of the contents.
     pub fn save(&self, path: &Path) -> Result<(), KitError> {
-        write_private(path, self.fields().to_file().as_bytes()).map_err(|reason| KitError::Io {
+        write_private(path, self.to_file_text().as_bytes()).map_err(|reason| KitError::Io {
             step: "write",
             path: path.to_owned(),
             reason,
@@ -340,9 +348,9 @@ mod tests {
     }
 
     #[test]
-    fn a_paper_kit_is_read_as_people_type_it() {
+    fn a_paper_kit_of_version_3_is_read_as_people_type_it() {
         let kit = kit().rotated();
-        let paper = kit.to_paper();
+        let paper = kit.fields().for_paper().to_text();
         let key = hex(kit.key.expose());
         let typo = format!("{}{}", &key[..63], if key.ends_with('0') { 1 } else { 0 });
         let typed = paper[paper.find("version").unwrap()..]
@@ -351,6 +359,24 @@ mod tests {
         let read = RecoveryKit::parse(&typed, Path::new("typed")).unwrap();
         assert!(read.identity.is_placeholder() && read.has_key_of(&kit));
         assert_eq!(read.to_text(), paper);
+        for typed in [
+            paper.replace("# checksum ", "#checksum "),
+            paper.replace("# checksum ", "Checksum: "),
+            paper.to_uppercase(),
+            format!(
+                "{}the checksum was compared in May and in December\n",
+                *paper
+            ),
+        ] {
+            let read = RecoveryKit::parse(&typed, Path::new("typed")).unwrap();
+            assert_eq!(read.to_text(), paper);
+        }
+        let short = paper.replace(&*key, &key[1..]);
+        let error = RecoveryKit::parse(&short, Path::new("typed")).unwrap_err();
+        assert!(
+            error.to_string().contains("(key cannot be read)"),
+            "{error}"
+        );
     }
 
     #[test]
@@ -376,7 +402,7 @@ mod tests {
             let utf16 = |bytes: fn(u16) -> [u8; 2]| text.encode_utf16().flat_map(bytes).collect();
             let quoted = text
                 .replace('=', "=3D")
-                .replace("[--takeover]", "[--take=\nover]");
+                .replace("volume_id", "vol=\nume_id");
             let changed: [(&str, Vec<u8>); 14] = [
                 ("as it is", text.into()),
                 (
@@ -424,7 +450,7 @@ mod tests {
         let path = Path::new("k");
         let certificate = text.find("MII").unwrap();
         for (name, damaged) in [
-            ("volume", text.replacen("photos", "fotos", 1)),
+            ("volume", text.replacen("= \"photos", "= \"fotos", 1)),
             ("volume_id", text.replacen("0101", "01", 1)),
             ("key", text.replacen("abab", "a!ab", 1)),
             ("endpoints", text.replacen("7400\"", "7400", 1)),
@@ -479,6 +505,34 @@ mod tests {
         let mut newer = kit.fields();
         newer.version = PAPER_KIT_VERSION + 1;
         assert!(refused(&newer.to_text()).contains("newer qsfs"));
+    }
+
+    #[test]
+    fn every_form_of_a_kit_tells_a_stranger_what_to_do() {
+        let kit = kit();
+        let parts = parts::KitSplit::new(3, 2).unwrap().texts(&kit);
+        assert!(parts[1].contains("qsfs key combine PART PART --kit KIT"));
+        for text in [&*kit.to_file_text(), &*kit.to_paper(), &parts[1]] {
+            for words in [
+                "\"photos\"",
+                "secret",
+                "enough of the disks",
+                "qsfs extract --kit KIT --from DISK",
+            ] {
+                assert!(text.contains(words), "{words}");
+            }
+        }
+    }
+
+    /// The second copy must not be the only way to read a kit that an editor has saved.
+    #[test]
+    fn an_edited_kit_file_with_either_heading_opens_without_its_second_copy() {
+        let fields = kit().fields();
+        for text in [fields.to_file(), fields.to_former_file()] {
+            let edited = text.replacen("# dmVy", "# dmVz", 1).replace('\n', "\r\n");
+            let (_, damaged) = RecoveryKit::read(edited.as_bytes(), Path::new("k")).unwrap();
+            assert!(damaged.is_empty(), "{damaged:?}");
+        }
     }
 
     /// The same steps as in version 1bb4389, which must be able to read new kits.

@@ -128,7 +128,7 @@ impl Provisioner {
         // Return `Unavailable`: after this code Kubernetes repeats the call even if the claim is gone, so no unfinished
         // volume is left behind.
         let kit = filled.map_err(|error| Status::unavailable(qsfs_admin::message(&error)))?;
-        secret.set(KIT, &kit.to_text());
+        secret.set(KIT, &kit.to_file_text());
         secret.set(ATTEMPT, "");
         self.api.save(&mut secret).await?;
         if let Some(warning) = warning {

@@ -72,7 +72,7 @@ impl Provisioner {
         {
             kit.identity = connection.kit_identity(kit.volume_id).await?;
             kit.endpoints = addresses.to_vec();
-            secret.set(KIT, &kit.to_text());
+            secret.set(KIT, &kit.to_file_text());
             self.api.save(secret).await?;
         }
         Ok(())

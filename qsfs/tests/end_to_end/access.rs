@@ -174,5 +174,12 @@ fn golden_parts_restore_a_golden_kit_with_a_rotated_key() {
     assert_eq!(joined.to_text(), rotated.to_text());
     assert!(rotated.has_key_of(&former) && !former.has_key_of(&rotated));
     let paper = RecoveryKit::load(&golden.join("paper.kit")).unwrap();
-    assert_eq!(paper.to_text(), rotated.to_paper());
+    assert_eq!(paper.to_paper(), rotated.to_paper());
+    let numbered = RecoveryKit::load(&golden.join("numbered-paper.kit")).unwrap();
+    assert_eq!(numbered.to_text(), paper.to_text());
+    let explained = RecoveryKit::load_checked(&golden.join("explained.kit")).unwrap();
+    assert_eq!(
+        (explained.0.to_text(), explained.1),
+        (rotated.to_text(), Vec::new())
+    );
 }

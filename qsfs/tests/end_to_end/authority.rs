@@ -313,7 +313,8 @@ impl Machines {
         self.admin("umount ~/read");
         self.admin("umount ~/mnt");
         let paper = self.run("key print-kit --kit ~/photos.kit").ok().stdout;
-        assert!(paper.lines().count() < 20, "{paper}");
+        let typed = paper.lines().filter(|line| line.contains("  / "));
+        assert!(typed.count() < 20, "{paper}");
         fs::write(self.path("paper"), paper).unwrap();
         for name in ["m1", "m2", "m3"] {
             self.cluster.daemons.kill(name);

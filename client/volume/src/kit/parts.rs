@@ -2,7 +2,7 @@
 //!
 //! `docs/internals/format.md` describes the file of a part.
 
-use super::{KIT_BYTES_MAX, RecoveryKit};
+use super::{KIT_BYTES_MAX, RecoveryKit, explanation};
 use blahaj::{Share, Sharks};
 use data_encoding::BASE32_NOPAD;
 use qsfs_proto::ErrorKind;
@@ -93,13 +93,8 @@ impl KitSplit {
     pub fn texts(self, kit: &RecoveryKit) -> Vec<String> {
         let Self { parts, needed } = self;
         let text = |part: KitPart| {
-            format!(
-                "Part {} of {parts} of the QSFS recovery kit of volume {}.\n\
-                 Any {needed} parts restore it: qsfs key combine PART... --kit FILE\n\n{}",
-                part.share.x.0,
-                kit.volume,
-                part.to_text()
-            )
+            explanation::of_part(kit.volume.as_str(), part.share.x.0, parts, needed)
+                + &part.to_text()
         };
         deal(kit.to_text().as_bytes(), needed)
             .take(parts.into())
@@ -141,7 +136,15 @@ impl KitPart {
             .split_once(BEGIN)
             .and_then(|(_, rest)| rest.split_once(END))
             .ok_or(KitPartError::NotAPart)?;
-        let letters: Vec<u8> = body.bytes().filter(u8::is_ascii_alphanumeric).collect();
+        // Base32 lacks these digits, because they look like letters.
+        let as_letter = |byte| match byte {
+            b'0' => b'O',
+            b'1' => b'I',
+            b'8' => b'B',
+            other => other,
+        };
+        let letters = body.bytes().filter(u8::is_ascii_alphanumeric);
+        let letters: Vec<u8> = letters.map(as_letter).collect();
         let bytes = BASE32_NOPAD.decode(&letters).unwrap_or_default();
         let checked = bytes
             .split_last_chunk::<CHECKSUM_BYTES>()

@@ -8,6 +8,8 @@
 //!
 //! Invariant: everything that [`read`] returns, including the key, was verified by a checksum.
 
+use super::paper::{self, PaperError};
+use super::{KEY_DIGITS, explanation};
 use data_encoding::BASE64;
 use qsfs_proto::api::Secret;
 use qsfs_proto::identity::IdentityPem;
@@ -20,10 +22,11 @@ use zeroize::{Zeroize, Zeroizing};
 pub(super) const KIT_VERSION: u32 = 1;
 /// Version of a kit that also has former keys.
 pub(super) const ROTATED_KIT_VERSION: u32 = 2;
-/// Version of a kit without a certificate, which is short enough to type.
+/// Version of a kit without a certificate, as in a state directory. Version 0.8.0 also printed paper kits so.
 pub(super) const PAPER_KIT_VERSION: u32 = 3;
 
-// The checksum covers these texts. Changing a word would make all edited kits unreadable.
+// The checksums cover these texts. Changing a word would make all edited kits unreadable. Kit files now begin with an
+// explanation instead of `HEADING`, but the checksum of their second copy still covers `HEADING`.
 const HEADING: &str = "# QSFS recovery kit. Whoever has this file can read the volume; without it, nobody can.\n\
     # Keep a copy where neither this machine nor the backends are: on paper, on a stick, in a vault.\n\
     # Use: qsfs mount VOLUME DIR --kit THIS_FILE [--takeover]\n\n";
@@ -31,6 +34,8 @@ const COPY_HEADING: &str =
     "# The same once more, should a line above get damaged. qsfs reads either.\n";
 const COPY_LABEL: &str = "QSFS RECOVERY KIT";
 const CHECKSUM: &str = "# checksum ";
+/// Hexadecimal digits of an id.
+const ID_DIGITS: usize = 32;
 const CHECKSUM_DIGITS: usize = 16;
 /// Characters per line of the second copy, few enough that mail programs do not wrap it.
 const COPY_COLUMNS: usize = 64;
@@ -83,6 +88,8 @@ pub(super) enum TextError {
         unreadable_note(unreadable)
     )]
     Mismatch { unreadable: Vec<&'static str> },
+    #[error(transparent)]
+    Paper(#[from] PaperError),
 }
 
 fn unreadable_note(fields: &[&str]) -> String {
@@ -96,6 +103,9 @@ fn unreadable_note(fields: &[&str]) -> String {
 pub(super) fn read(bytes: &[u8]) -> Result<(Fields, Vec<&'static str>), TextError> {
     let raw = text::decode(bytes);
     let tidy = text::tidy(&raw);
+    if let Some(fields) = paper::read(&tidy) {
+        return Ok((fields?, Vec::new()));
+    }
     let fields = Fields::read(&tidy);
     let stated = stated_checksum(&tidy);
     if let Some(stated) = &stated {
@@ -103,6 +113,7 @@ pub(super) fn read(bytes: &[u8]) -> Result<(Fields, Vec<&'static str>), TextErro
         // in case another version arranges it differently.
         let checksums = [
             stated_checksum(&fields.to_file()),
+            stated_checksum(&fields.to_former_file()),
             Some(fields.checksum()),
             raw.rfind(CHECKSUM).map(|at| checksum(&raw[..at])),
         ];
@@ -122,6 +133,11 @@ pub(super) fn read(bytes: &[u8]) -> Result<(Fields, Vec<&'static str>), TextErro
         return Err(TextError::UnknownVersion(fields.version));
     }
     let stated = stated.ok_or(TextError::NoChecksum)?;
+    // A paper kit of version 3 may have been typed in capitals.
+    let lowercase = Fields::read(&Zeroizing::new(tidy.to_ascii_lowercase()));
+    if lowercase.checksum() == stated {
+        return Ok((lowercase, Vec::new()));
+    }
     if let Some(mended) = fields.with_one_character_changed(&stated) {
         let damaged = fields.differences(&mended);
         return Ok((mended, damaged));
@@ -193,11 +209,20 @@ impl Fields {
     /// Returns the text of a kit file, with the second copy. Version 1bb4389 can read the text, because the copy is a
     /// comment.
     pub(super) fn to_file(&self) -> Zeroizing<String> {
+        self.to_file_with(&explanation::of_file(&self.volume))
+    }
+
+    /// Returns the text of a kit file as the versions up to 0.8.0 wrote it.
+    pub(super) fn to_former_file(&self) -> Zeroizing<String> {
+        self.to_file_with(HEADING)
+    }
+
+    fn to_file_with(&self, heading: &str) -> Zeroizing<String> {
         let body = self.to_toml();
         let copy = Zeroizing::new(format!("{}\n{CHECKSUM}{}\n", *body, self.checksum()));
         let encoded = Zeroizing::new(BASE64.encode(copy.as_bytes()));
         let mut text = Zeroizing::new(String::with_capacity(4 * copy.len()));
-        text.push_str(HEADING);
+        text.push_str(heading);
         text.push_str(&body);
         text.push_str(&format!("\n{COPY_HEADING}# -----BEGIN {COPY_LABEL}-----\n"));
         for line in encoded.as_bytes().chunks(COPY_COLUMNS) {
@@ -252,8 +277,17 @@ impl Fields {
         ]
     }
 
+    /// The fields that are absent, or that do not have the right number of hexadecimal digits.
     fn missing(&self) -> Vec<&'static str> {
-        let missing = self.parts().into_iter().filter(|part| part.1.is_empty());
+        let is_unreadable = |&(name, value): &(&str, &str)| {
+            let digits = match name {
+                "key" => KEY_DIGITS,
+                "volume_id" | "key_id" | "cluster" => ID_DIGITS,
+                _ => return value.is_empty(),
+            };
+            value.len() != digits || !is_hexadecimal(value)
+        };
+        let missing = self.parts().into_iter().filter(is_unreadable);
         let is_needed =
             |name: &&str| self.version != PAPER_KIT_VERSION || !name.starts_with("identity.");
         missing.map(|part| part.0).filter(is_needed).collect()
@@ -287,7 +321,7 @@ fn string(table: &DeTable<'_>, name: &str) -> Option<Zeroizing<String>> {
 }
 
 /// Normalises hexadecimal digits as users type them: in groups, in capitals, or with letters that look like digits.
-fn hexadecimal(value: &str) -> String {
+pub(super) fn hexadecimal(value: &str) -> String {
     let digit = |char: char| match char.to_ascii_lowercase() {
         '-' | ':' => None,
         'o' => Some('0'),
@@ -308,11 +342,21 @@ fn second_copy(tidy: &str) -> Option<Fields> {
     (stated_checksum(text)? == fields.checksum()).then_some(fields)
 }
 
-/// Returns the last checksum in the text. A user's notes may follow the checksum.
+fn is_hexadecimal(value: &str) -> bool {
+    value.bytes().all(|byte| byte.is_ascii_hexdigit())
+}
+
+/// Returns the last checksum in the text, however its line is spaced. A user's notes may follow the checksum.
 fn stated_checksum(text: &str) -> Option<String> {
-    let (_, stated) = text.rsplit_once(CHECKSUM)?;
-    let stated = stated.trim_start().get(..CHECKSUM_DIGITS)?;
-    Some(stated.to_ascii_lowercase())
+    let text = Zeroizing::new(text.to_ascii_lowercase());
+    let stated = text.rmatch_indices("checksum").filter_map(|(at, word)| {
+        let rest = text[at + word.len()..].chars();
+        let digits = rest.filter(|char| !char.is_whitespace() && !":=-\"".contains(*char));
+        let digits = hexadecimal(&digits.take(CHECKSUM_DIGITS).collect::<String>());
+        (digits.len() == CHECKSUM_DIGITS).then_some(digits)
+    });
+    // A checksum with a slip is still better than none, because the error then says that it does not match.
+    stated.min_by_key(|digits| !is_hexadecimal(digits))
 }
 
 fn with_checksum(mut text: Zeroizing<String>) -> Zeroizing<String> {
@@ -321,6 +365,6 @@ fn with_checksum(mut text: Zeroizing<String>) -> Zeroizing<String> {
     text
 }
 
-fn checksum(body: &str) -> String {
+pub(super) fn checksum(body: &str) -> String {
     blake3::hash(body.trim_end().as_bytes()).to_hex()[..CHECKSUM_DIGITS].to_owned()
 }
