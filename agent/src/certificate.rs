@@ -10,6 +10,7 @@ use qsfs_proto::api::Role;
 use qsfs_proto::client::MetadClient;
 use qsfs_proto::clock;
 use qsfs_proto::identity::{Identity, IdentityError};
+use qsfs_proto::internal::with_given_addresses;
 use qsfs_proto::join::Joiner;
 use qsfs_proto::renewal::{self, IdentityDir, IdentityStore, RenewalError};
 use qsfs_zstor::id::ClientId;
@@ -37,7 +38,7 @@ pub async fn renew_certificate(data: &Path, token: Option<&str>) -> Result<Ident
         None => {
             check(&current)?;
             let own = ClientId::random(&mut os_rng());
-            let client = MetadClient::new(config.metad, &current, own)?;
+            let client = MetadClient::new(with_given_addresses(&config.metad), &current, own)?;
             renewal::request(&client, &current).await?
         }
     };

@@ -43,8 +43,7 @@ use qsfs_proto::tls::{AGENT_SERVER_NAME, ClientAuth, client_config, server_confi
 use qsfs_zdb::client::ClientTls;
 use qsfs_zdb::engine::{Engine, EngineOptions};
 use qsfs_zdb::server::{Admin, ServerConfig};
-use qsfs_zstor::id::{AgentId, BackendId, ClientId, ClusterId};
-use qsfs_zstor::random::os_rng;
+use qsfs_zstor::id::{AgentId, BackendId, ClusterId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
@@ -103,11 +102,7 @@ async fn serve_with(
             address: config.listen.to_string(),
             source,
         })?;
-    let client = MetadClient::new(
-        config.metad.clone(),
-        &identity,
-        ClientId::random(&mut os_rng()),
-    )?;
+    let client = crate::metad::endpoints::client(&config, &identity)?;
     let engine = Engine::open(EngineOptions::default()).map_err(|error| AgentError::Backend {
         path: data.path().to_owned(),
         reason: error.to_string(),

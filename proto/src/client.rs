@@ -8,6 +8,7 @@
 //! All deadlines apply to a fast network. A slow link prolongs them by its [allowance](crate::round_trip), and an
 //! attempt goes on while a large request or answer moves.
 
+pub(crate) mod address_book;
 mod agent_session;
 mod connection;
 mod request_ids;
@@ -21,6 +22,7 @@ pub use watch::WatchStream;
 #[doc(hidden)]
 pub use crate::compat::client::*;
 
+use crate::addresses::{AddressFiles, LearnedAddresses};
 use crate::api::{
     Agent, AgentOrder, AgentReport, Applied, Backend, BackendFacts, ClusterSettings, Freshness,
     KnownClient, Member, MetadError, Mutation, PlacementAnswer, ProcessReport, RemovedVolumes,
@@ -145,7 +147,9 @@ impl SharedClient {
         let applied = self.nodes.run(CallKind::Mutation, deadline, |at| {
             at.open.stub.mutate(message.clone())
         });
-        Applied::from_wire(applied.await?).map_err(invalid_answer)
+        let applied = applied.await;
+        self.nodes.book.save().await;
+        Applied::from_wire(applied?).map_err(invalid_answer)
     }
 }
 
@@ -196,6 +200,29 @@ impl MetadClient {
     #[doc(hidden)]
     pub fn authority(&self) -> Option<crate::internal::AuthorityFacts> {
         Some(self.identity.as_ref()?.current().authority())
+    }
+
+    /// Sets the sentence that tells the user how to give a new address when no node answers.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_address_advice(self, advice: String) -> Self {
+        self.shared.nodes.book.advice.get_or_init(|| advice);
+        self
+    }
+
+    /// Makes the client learn the addresses of the nodes with its reads, and save them in these files.
+    pub(crate) fn with_address_files(self, files: &AddressFiles) -> Self {
+        if !files.is_empty() {
+            let book = &self.shared.nodes.book;
+            book.files.get_or_init(|| files.clone());
+        }
+        self
+    }
+
+    /// What this client has found out about the addresses of the cluster.
+    #[doc(hidden)]
+    pub fn learned_addresses(&self) -> LearnedAddresses {
+        self.shared.nodes.book.learned()
     }
 
     /// [`Self::with_timing`] over connections that `dial` opens.
@@ -663,6 +690,7 @@ impl MetadClient {
         let deadline = Instant::now() + shared.nodes.timing.read;
         let message = pb::AskRequest {
             resumes: true,
+            members_digest: shared.nodes.book.wanted_digest(),
             stale: self.consistency == Consistency::Stale,
             query: query.to_wire(),
         };
@@ -676,7 +704,14 @@ impl MetadClient {
             let request = message.clone();
             async move { Ok(stub.ask(request).await?.into_inner()) }
         });
-        let reply = reply.await?;
+        let answer = reply.await.and_then(|reply| self.open_reply(reply));
+        shared.nodes.book.save().await;
+        answer
+    }
+
+    /// Returns the answer in a reply, and notes what else the reply tells.
+    fn open_reply(&self, reply: pb::AskReply) -> Result<Answer, MetadError> {
+        let shared = &*self.shared;
         shared.applied.fetch_max(reply.applied, Ordering::Relaxed);
         if let Some(time_ms) = reply.time_ms {
             crate::internal::cluster_clock::note(time_ms);
@@ -687,7 +722,20 @@ impl MetadClient {
                 age_ms: reply.age_ms,
             });
         }
-        Answer::from_wire(reply.answer).map_err(invalid_answer)
+        let answer = Answer::from_wire(reply.answer).map_err(invalid_answer)?;
+        let members = match &answer {
+            Answer::Members(all) => all.iter().map(|member| member.address.clone()).collect(),
+            _ => reply.members,
+        };
+        // A node that is cut off from the others may know only their former addresses.
+        let is_recent = self.consistency == Consistency::Linearizable
+            || reply.age_ms.is_some_and(|age_ms| age_ms < MONOTONIC_AGE_MS);
+        let told_at = (self.began_anew(), reply.applied);
+        let nodes = &shared.nodes;
+        if is_recent && !members.is_empty() && nodes.book.note_members(members.clone(), told_at) {
+            nodes.learn_members(members.iter().map(String::as_str));
+        }
+        Ok(answer)
     }
 }
 

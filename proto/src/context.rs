@@ -10,10 +10,11 @@
 //! ca = """-----BEGIN …"""
 //! ```
 
+use crate::addresses::{AddressFiles, with_given_addresses};
 use crate::api::{MetadError, Role, Secret};
-use crate::client::MetadClient;
+use crate::client::{MetadClient, Timing};
 use crate::identity::{
-    DirectoryLock, Identity, IdentityError, IdentityPem, PEM_BYTES_MAX, write_private,
+    DirectoryLock, Identity, IdentityError, IdentityPem, LiveIdentity, PEM_BYTES_MAX, write_private,
 };
 use crate::text;
 use qsfs_zstor::id::{ClientId, ClusterId};
@@ -92,6 +93,8 @@ pub struct Context {
     endpoints: Vec<String>,
     state_dir: Option<PathBuf>,
     identity: Identity,
+    /// Where the clients of this context find further addresses, and save those that they learn.
+    address_files: AddressFiles,
 }
 
 impl Context {
@@ -101,6 +104,7 @@ impl Context {
             endpoints,
             state_dir,
             identity,
+            address_files: AddressFiles::default(),
         }
     }
 
@@ -197,7 +201,9 @@ impl Context {
 
     /// Reads the file, changes it and writes it if it differs, while other processes that call this wait.
     pub fn update(path: &Path, change: impl FnOnce(Self) -> Self) -> Result<Self, ContextError> {
-        let _locked = DirectoryLock::parent_of(path).map_err(|source| ContextError::Io {
+        // A symbolic link stays one, and all paths of one file share its lock.
+        let real = path.canonicalize().unwrap_or_else(|_| path.to_owned());
+        let _locked = DirectoryLock::parent_of(&real).map_err(|source| ContextError::Io {
             step: "locking the directory of",
             path: path.to_owned(),
             source,
@@ -205,7 +211,7 @@ impl Context {
         let old = Self::load(path)?;
         let new = change(old.clone());
         if new != old {
-            new.save(path)?;
+            new.save(&real)?;
         }
         Ok(new)
     }
@@ -214,6 +220,37 @@ impl Context {
     #[must_use]
     pub fn with_endpoints(self, endpoints: Vec<String>) -> Self {
         Self { endpoints, ..self }
+    }
+
+    /// Makes the clients of this context save the addresses that they learn in this cluster file.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn keeping_addresses_in_file(mut self, path: &Path) -> Self {
+        self.address_files.cluster_file = Some(absolute(path));
+        self
+    }
+
+    /// Makes them use a list in this directory, and save addresses there if the cluster file cannot be written.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_address_fallback(mut self, dir: &Path) -> Self {
+        self.address_files.fallback = Some(absolute(dir));
+        self
+    }
+
+    /// Makes them use a list in this directory, and always save addresses there.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn keeping_addresses_in_dir(mut self, dir: &Path) -> Self {
+        self.address_files.dirs.push(absolute(dir));
+        self
+    }
+
+    /// Returns the addresses that the files of this context have now, the newest first, followed by its own.
+    #[doc(hidden)]
+    pub fn known_addresses(&self) -> Vec<String> {
+        let saved = self.address_files.load(self.cluster());
+        crate::addresses::distinct(saved.iter().chain(&self.endpoints))
     }
 
     /// Replaces the certificate and key.
@@ -244,8 +281,26 @@ impl Context {
 
     /// A client of this cluster.
     pub fn client(&self, client: ClientId) -> Result<MetadClient, MetadError> {
-        MetadClient::new(self.endpoints.clone(), &self.identity, client)
+        self.client_with(&self.identity, client, Timing::default())
     }
+
+    /// [`Self::client`] with other deadlines, and with an identity that can be renewed.
+    #[doc(hidden)]
+    pub fn client_with(
+        &self,
+        identity: impl Into<LiveIdentity>,
+        client: ClientId,
+        timing: Timing,
+    ) -> Result<MetadClient, MetadError> {
+        let endpoints = with_given_addresses(&self.known_addresses());
+        let client = MetadClient::with_timing(endpoints, identity, client, timing)?;
+        let client = client.with_address_advice(self.address_files.advice());
+        Ok(client.with_address_files(&self.address_files))
+    }
+}
+
+fn absolute(path: &Path) -> PathBuf {
+    std::path::absolute(path).unwrap_or_else(|_| path.to_owned())
 }
 
 fn find_path(
@@ -297,7 +352,7 @@ fn inline(context: &Path, value: String) -> Result<String, ContextError> {
     Ok(read(&dir.join(value), PEM_BYTES_MAX as u64)?.to_string())
 }
 
-fn read(path: &Path, bytes_max: u64) -> Result<Zeroizing<String>, ContextError> {
+pub(crate) fn read(path: &Path, bytes_max: u64) -> Result<Zeroizing<String>, ContextError> {
     let io = |source| ContextError::Io {
         step: "reading",
         path: path.to_owned(),

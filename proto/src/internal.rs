@@ -4,6 +4,9 @@ pub(crate) mod authority;
 pub mod cluster_clock;
 pub(crate) mod signatures;
 
+pub use crate::addresses::{
+    LearnedAddresses, METAD_VARIABLE, give_addresses, with_given_addresses,
+};
 pub use crate::clock_probe::{ClockFault, probe_clock};
 pub use authority::AuthorityFacts;
 pub use qsfs_types::internal::{BackendClaim, StorageClaim, StorageKind, VolumeStorage};

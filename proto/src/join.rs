@@ -143,10 +143,11 @@ async fn join_any_endpoint(
     let mut uncertain: Option<String> = None;
     let mut hinted: Option<String> = None;
     let round_trip = RoundTrip::default();
-    let mut cycle = token.endpoints().iter().cycle();
+    let endpoints = crate::addresses::with_given_addresses(token.endpoints());
+    let mut cycle = endpoints.iter().cycle();
     // The loop ends at the deadline.
     for step in 0_usize.. {
-        if step > 0 && step.is_multiple_of(token.endpoints().len() + 1) {
+        if step > 0 && step.is_multiple_of(endpoints.len() + 1) {
             // Computed before the `await`, because the random generator is not `Send`.
             let pause = ROUND_PAUSE.mul_f64(rand::rng().random_range(0.5..1.5));
             sleep(pause).await;

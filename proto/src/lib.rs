@@ -47,6 +47,7 @@ pub mod token;
 pub use qsfs_types::{ErrorKind, api, backoff, clock, status, units, watch};
 
 mod activity;
+mod addresses;
 mod call_stream;
 mod channel;
 mod compat;

@@ -300,6 +300,12 @@ pub trait MetadService: Send + Sync + 'static {
     /// to recognize and ignore nodes from before a restore that were started again.
     fn began_anew(&self) -> Option<u64>;
 
+    /// The addresses of the metadata nodes, as this node knows them. Most reads call this, so it must be cheap.
+    #[doc(hidden)]
+    fn member_addresses(&self) -> Vec<String> {
+        Vec::new()
+    }
+
     /// Reads these access rules of a volume. A rule that was not set is empty.
     #[doc(hidden)]
     fn access_rules(

@@ -1,6 +1,7 @@
 //! Tests over real TLS sockets, with a fake metad behind the server.
 #![expect(clippy::unwrap_used, reason = "tests")]
 
+mod addresses;
 mod client;
 mod hanging_peers;
 mod identity;

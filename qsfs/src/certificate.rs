@@ -11,6 +11,7 @@ use qsfs_admin::internal::IDENTITY_DIR;
 use qsfs_proto::api::{JoinGrant, Role};
 use qsfs_proto::context::{Context, ContextError};
 use qsfs_proto::identity::Identity;
+use qsfs_proto::internal::LearnedAddresses;
 use qsfs_proto::join::{Joiner, join};
 use qsfs_proto::renewal;
 use qsfs_proto::token::JoinToken;
@@ -165,11 +166,11 @@ async fn renew_cluster_file(
     };
     let context = Context::load(&path)?;
     let current = context.identity();
-    let mut endpoints = context.endpoints().to_vec();
+    let mut learned = LearnedAddresses::default();
     let renewed = match (token, authority) {
         (Some(token), _) => {
             let (renewed, grant) = renew_with_token(&context, token).await?;
-            endpoints = grant.endpoints;
+            learned = LearnedAddresses::of_members(grant.endpoints);
             renewed
         }
         (None, Some(data)) => {
@@ -189,6 +190,7 @@ async fn renew_cluster_file(
         }
         (None, None) => {
             current.check_not_ended(units::now_ms(), EXPIRED_ADVICE)?;
+            let (context, _) = cluster_file::load(Some(&path))?;
             let client = context.client(ClientId::random(&mut os_rng()))?;
             renewal::request(&client, current).await?
         }
@@ -197,6 +199,7 @@ async fn renew_cluster_file(
         .authority()
         .check_not_replaced_by(&current.authority())?;
     let kept = Context::update(&path, |context| {
+        let endpoints = learned.merge(context.endpoints());
         context.with_identity(renewed).with_endpoints(endpoints)
     })?;
     Ok(kept.identity().clone())

@@ -16,6 +16,8 @@ use crate::{
 use crate::{audit, bench, csi, drill, fsck, history, kubernetes, limit, local_admin, recover};
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use clap_complete::Shell;
+use qsfs_admin::address::{InvalidEndpoint, parse_endpoint};
+use qsfs_proto::internal::{METAD_VARIABLE, give_addresses};
 use std::ffi::OsString;
 use std::path::PathBuf;
 
@@ -37,6 +39,10 @@ pub(crate) struct Cli {
     /// the data directory of the node or of a dev cluster [default: /var/lib/qsfs/metad]
     #[arg(long, global = true, value_name = "DATA", require_equals = true)]
     local_admin: Option<Option<PathBuf>>,
+    /// Address of a metadata node to try first, after the cluster has moved. It is saved once it has worked
+    #[arg(long, global = true, value_name = "HOST:PORT", env = METAD_VARIABLE)]
+    #[arg(value_delimiter = ',', value_parser = parse_metad)]
+    metad: Vec<String>,
     /// Log level for standard error: error, warn, info, debug, trace, or a filter with the syntax of RUST_LOG
     /// [default: info for daemons, warn for other commands]
     #[arg(long, global = true, value_name = "LEVEL")]
@@ -55,6 +61,7 @@ impl Cli {
             return Self {
                 cluster: None,
                 local_admin: None,
+                metad: Vec::new(),
                 log_level: None,
                 command: QsfsCommand::UmountHelper(UmountHelperArguments::parse()),
             };
@@ -80,6 +87,14 @@ impl Cli {
             arguments.splice(1..2, verb);
         }
         arguments
+    }
+}
+
+/// Parses an address for `--metad`. An empty text is none, because a variable is often cleared that way.
+fn parse_metad(text: &str) -> Result<String, InvalidEndpoint> {
+    match text.trim() {
+        "" => Ok(String::new()),
+        text => parse_endpoint(text),
     }
 }
 
@@ -318,6 +333,8 @@ impl QsfsCommand {
 
 /// Runs a command and returns its exit code.
 pub(crate) async fn run(arguments: Cli) -> anyhow::Result<u8> {
+    let given = arguments.metad.iter().filter(|address| !address.is_empty());
+    give_addresses(given.cloned().collect());
     let cluster = arguments.cluster.as_deref();
     let log_level = arguments.log_level.as_deref();
     let uses_cluster_file = arguments.command.needs().renews_certificate;

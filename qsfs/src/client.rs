@@ -79,6 +79,8 @@ pub(crate) async fn run(command: &ClientCommand, cluster: Option<&Path>) -> anyh
         address: String::new(),
     };
     let (identity, grant) = join(&token, joiner).await?;
-    Context::new(grant.endpoints, identity, None).save(&target)?;
+    // A given address may be the only way from this machine to the cluster.
+    let endpoints = qsfs_proto::internal::with_given_addresses(&grant.endpoints);
+    Context::new(endpoints, identity, None).save(&target)?;
     print(&format!("cluster file written to {}\n", target.display()))
 }

@@ -8,9 +8,9 @@ use crate::output::{notice, print};
 use anyhow::{Context as _, bail};
 use clap::builder::BoolishValueParser;
 use clap::{ArgAction, Subcommand};
-use qsfs_admin::{ClusterConnection, CommandError, connection, endpoints};
+use qsfs_admin::{ClusterConnection, CommandError, cluster_file, connection, endpoints};
 use qsfs_proto::ErrorKind;
-use qsfs_proto::api::{MetadError, Mutation};
+use qsfs_proto::api::Mutation;
 use qsfs_proto::context::Context;
 use qsfs_volume::kit::RecoveryKit;
 use qsfs_volume::store::layout::StateDir;
@@ -209,7 +209,7 @@ async fn verify(path: &Path, cluster: Option<&Path>) -> anyhow::Result<()> {
     let file = matching_cluster_file(&kit, cluster);
     let is_replaced = file
         .as_ref()
-        .is_some_and(|(_, file)| file.identity().has_newer_authority_than(&kit.identity));
+        .is_some_and(|file| file.identity().has_newer_authority_than(&kit.identity));
     let context = if ended || is_replaced {
         let connection = ClusterConnection::open(cluster).context(
             "the certificate in the kit has expired or is missing, and there is no cluster file to connect with",
@@ -217,7 +217,7 @@ async fn verify(path: &Path, cluster: Option<&Path>) -> anyhow::Result<()> {
         endpoints::with_known(connection.context().clone(), Some(&kit))
     } else {
         match &file {
-            Some((_, file)) => {
+            Some(file) => {
                 endpoints::with_known(file.clone(), Some(&kit)).with_identity(kit.identity.clone())
             }
             None => endpoints::with_known(kit.context(), None),
@@ -225,8 +225,7 @@ async fn verify(path: &Path, cluster: Option<&Path>) -> anyhow::Result<()> {
     };
     let client = context.client(qsfs_zstor::id::ClientId::random(&mut os_rng()))?;
     let volume = client.volume_by_id(kit.volume_id).await;
-    let volume = volume
-        .map_err(|error| lookup_error(&error, &context, file.as_ref().map(|(path, _)| path)))?;
+    let volume = volume.context("looking up the volume of the kit")?;
     if let Err(error) = kit.verify(&volume) {
         return Err(CommandError::new(error.kind(), error.to_string()).into());
     }
@@ -259,22 +258,10 @@ async fn verify(path: &Path, cluster: Option<&Path>) -> anyhow::Result<()> {
     ))
 }
 
-/// Returns the error for a failed lookup of the volume, with advice if the cluster did not answer.
-fn lookup_error(error: &MetadError, context: &Context, file: Option<&PathBuf>) -> CommandError {
-    let kind = error.kind();
-    let advice = match kind {
-        ErrorKind::NoQuorum => endpoints::unreachable_advice(context.endpoints(), file),
-        _ => String::new(),
-    };
-    let text = format!("looking up the volume of the kit: {error}{advice}");
-    CommandError::new(kind, text)
-}
-
 /// Returns the cluster file, if it exists and belongs to the cluster of the kit.
-fn matching_cluster_file(kit: &RecoveryKit, cluster: Option<&Path>) -> Option<(PathBuf, Context)> {
-    let path = Context::locate(cluster).ok()?;
-    let context = Context::load(&path).ok()?;
-    (context.cluster() == kit.cluster).then_some((path, context))
+fn matching_cluster_file(kit: &RecoveryKit, cluster: Option<&Path>) -> Option<Context> {
+    let (context, _) = cluster_file::load(cluster).ok()?;
+    (context.cluster() == kit.cluster).then_some(context)
 }
 
 /// Returns a note if the kit does not list all current metadata nodes. A kit that lists none of them is a failure: a
@@ -296,8 +283,8 @@ fn check_endpoints(
         0 => Err(CommandError::new(
             ErrorKind::FindingsRemain,
             format!(
-                "{} has the right key, but all metadata nodes it lists ({}) were replaced, so it cannot find the \
-                 cluster by itself; {refresh}",
+                "{} has the right key, but all metadata nodes it lists ({}) have moved or were replaced, so it cannot \
+                 find the cluster by itself; {refresh}",
                 path.display(),
                 kit.endpoints.join(", ")
             ),

@@ -22,14 +22,13 @@ use anyhow::{Context as _, bail};
 use clap::Args;
 use nix::unistd::{Pid, setpgid};
 pub(crate) use options::ParsedOptions;
+use qsfs_admin::MountSource;
 use qsfs_admin::cluster_file;
 use qsfs_admin::local_volume::{self, VolumeFiles};
-use qsfs_admin::{MountSource, endpoints};
 use qsfs_fuse_client::fuse::check_mount_point;
 use qsfs_fuse_client::replace::{InheritedMount, SuccessorOutcome, wait_for_successor};
 use qsfs_fuse_client::run::{MountOptions, RunOptions, SHUTDOWN_TIMEOUT};
 use qsfs_proto::ErrorKind;
-use qsfs_proto::context::Context;
 use qsfs_shared::SharedOptions;
 use qsfs_volume::VolumeOptions;
 use qsfs_volume::control::{Client, LimitsChange, requests};
@@ -353,7 +352,6 @@ async fn foreground(
         arguments.dir.display()
     );
     let state_dir = options.state_dir.clone();
-    let advice = advice(&options);
     let on_ready = || {
         if arguments.report_start {
             // Signals for the command that has started this mount must no longer reach it.
@@ -394,7 +392,7 @@ async fn foreground(
     {
         checked?;
     }
-    Err(failure(&error, &advice))
+    Err(CommandError::new(exit::kind_of(&error), format!("{error:#}")).into())
 }
 
 /// Warns at every mount about data that an earlier mount could not push, because that data is not in the volume.
@@ -428,22 +426,6 @@ async fn report_missing_data(state_dir: &Path) {
         // Standard error may be closed; the volume is mounted anyway.
         let _ = writeln!(std::io::stderr(), "qsfs: {}: {warning}", report.volume);
     }
-}
-
-/// Advice for when the cluster does not answer.
-fn advice(options: &MountOptions) -> String {
-    let tried = options.context.as_ref().map_or(&[][..], Context::endpoints);
-    endpoints::unreachable_advice(tried, options.cluster_file.as_ref())
-}
-
-/// Adds advice to the error if the cluster did not answer.
-fn failure(error: &anyhow::Error, advice: &str) -> anyhow::Error {
-    let kind = exit::kind_of(error);
-    let mut text = format!("{error:#}");
-    if kind == ErrorKind::NoQuorum {
-        text.push_str(advice);
-    }
-    CommandError::new(kind, text).into()
 }
 
 async fn background(

@@ -5,7 +5,6 @@ use anyhow::bail;
 use clap::Args;
 use qsfs_admin::local_volume::{self, VolumeFiles};
 use qsfs_fuse_client::fuse::mounts_of;
-use qsfs_proto::context::Context;
 use qsfs_volume::control::{Client, find, requests};
 use qsfs_volume::session::Session;
 use qsfs_volume::state::ClientFile;
@@ -43,9 +42,8 @@ pub(crate) async fn mount_of(
         return Ok(Some(Client::new(found.socket)));
     }
     // Another cluster may have a volume of the same name.
-    let context = Context::locate(cluster)
-        .and_then(|path| Context::load(&path))
-        .ok();
+    let loaded = qsfs_admin::cluster_file::load(cluster);
+    let context = loaded.ok().map(|(context, _)| context);
     let wanted = context
         .as_ref()
         .map(|context| context.cluster().to_string());

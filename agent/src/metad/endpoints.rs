@@ -2,7 +2,12 @@
 //! find the others when that node is gone, also after a restart.
 
 use crate::config::{AgentConfig, AgentDir};
+use qsfs_proto::api::MetadError;
 use qsfs_proto::client::MetadClient;
+use qsfs_proto::identity::LiveIdentity;
+use qsfs_proto::internal::with_given_addresses;
+use qsfs_zstor::id::ClientId;
+use qsfs_zstor::random::os_rng;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
@@ -15,12 +20,29 @@ const REFRESH_INTERVAL_PAIR: Duration = Duration::from_secs(5);
 /// node.
 const REFRESH_INTERVAL_ALONE: Duration = Duration::from_millis(500);
 
+/// How to give a new address to an agent that finds no node.
+const ADVICE: &str = "If the cluster has moved, give the agent the address of one metadata node: add \
+    `QSFS_METAD=HOST:PORT` to /etc/default/qsfs-agent and run `systemctl restart qsfs-agent`, or start \
+    `qsfs agent serve` with `--metad HOST:PORT`";
+
+/// Returns a client that tries the addresses that the user has given, and those of the configuration.
+pub(crate) fn client(
+    config: &AgentConfig,
+    identity: impl Into<LiveIdentity>,
+) -> Result<MetadClient, MetadError> {
+    let own = ClientId::random(&mut os_rng());
+    let client = MetadClient::new(with_given_addresses(&config.metad), identity, own)?;
+    Ok(client.with_address_advice(ADVICE.to_owned()))
+}
+
 /// Task that asks metad for its nodes and saves their addresses.
 pub(crate) struct EndpointRefresh {
     pub(crate) client: MetadClient,
     pub(crate) config: AgentConfig,
     pub(crate) data: Arc<AgentDir>,
     pub(crate) shutdown: CancellationToken,
+    /// Whether the last attempt to save has failed, which was logged.
+    pub(crate) has_failed_to_save: bool,
 }
 
 impl EndpointRefresh {
@@ -34,19 +56,23 @@ impl EndpointRefresh {
     }
 
     async fn run_loop(&mut self) {
+        let mut has_warned = false;
         loop {
-            // After an error the client keeps the known addresses, and the next round asks again.
-            if let Ok(members) = self
+            let asked = self
                 .client
-                .monotonic(|client| async move { client.members().await })
-                .await
-            {
-                let mut endpoints: Vec<String> =
-                    members.into_iter().map(|member| member.address).collect();
-                endpoints.sort_unstable();
-                self.save(endpoints);
+                .monotonic(|client| async move { client.members().await });
+            // After an error the client keeps the known addresses, and the next round asks again.
+            match asked.await {
+                Ok(_) => has_warned = false,
+                Err(error @ MetadError::Unreachable(_)) if !has_warned => {
+                    has_warned = true;
+                    tracing::warn!("{error}");
+                }
+                Err(_) => {}
             }
-            let pause = match self.config.metad.len() {
+            let learned = self.client.learned_addresses();
+            self.save(learned.merge(&self.config.metad));
+            let pause = match learned.members().len() {
                 0 | 1 => REFRESH_INTERVAL_ALONE,
                 2 => REFRESH_INTERVAL_PAIR,
                 _ => REFRESH_INTERVAL,
@@ -56,18 +82,25 @@ impl EndpointRefresh {
     }
 
     fn save(&mut self, endpoints: Vec<String>) {
-        if endpoints.is_empty() || endpoints == self.config.metad {
+        if endpoints == self.config.metad {
             return;
         }
-        self.config.metad = endpoints;
+        let before = std::mem::replace(&mut self.config.metad, endpoints);
         match self.data.save(&self.config) {
             Ok(()) => {
+                self.has_failed_to_save = false;
                 tracing::info!(
                     endpoints = self.config.metad.join(" "),
                     "saved the addresses of the metad nodes"
                 );
             }
-            Err(error) => tracing::warn!(%error, "cannot save the addresses of the metad nodes"),
+            Err(error) => {
+                // The next round tries again.
+                self.config.metad = before;
+                if !std::mem::replace(&mut self.has_failed_to_save, true) {
+                    tracing::warn!(%error, "cannot save the addresses of the metad nodes");
+                }
+            }
         }
     }
 }

@@ -74,6 +74,10 @@ impl Supervisor {
             };
             pause.cancel();
             while tasks.join_next().await.is_some() {}
+            // The tasks may have saved other addresses of the metadata nodes.
+            if let Ok(Some(saved)) = self.data.load() {
+                self.config.metad = saved.metad;
+            }
             match next {
                 Interruption::Change(request, planned) => {
                     request.answer(self.adopt(*planned)).await
@@ -92,7 +96,10 @@ impl Supervisor {
                         "metad did not know this agent, probably because the cluster was restored from an older \
                          backup; the agent was registered again and has new ids"
                     );
-                    return Some(*registered);
+                    return Some(AgentConfig {
+                        metad: self.config.metad,
+                        ..*registered
+                    });
                 }
             }
         }
@@ -115,6 +122,7 @@ impl Supervisor {
             config: self.config.clone(),
             data: Arc::clone(&self.data),
             shutdown: stop.clone(),
+            has_failed_to_save: false,
         };
         tasks.spawn(endpoint_refresh.run());
         let warnings = devices::report_warnings(self.config.backend.clone(), self.backends.clone());

@@ -141,7 +141,7 @@ impl Volume {
     }
 
     /// Checks that the cluster answers, and that the kit, the certificate and the state directory fit the volume. It
-    /// changes nothing, so another process may have the volume open.
+    /// changes nothing but saved addresses, so another process may have the volume open.
     pub async fn check_options(options: &VolumeOptions) -> Result<(), MountError> {
         prepare::check(options).await
     }

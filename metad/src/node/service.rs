@@ -429,6 +429,11 @@ impl MetadService for Service {
         Some(self)
     }
 
+    fn member_addresses(&self) -> Vec<String> {
+        let rows = self.read(|state| state.members()).unwrap_or_default();
+        rows.into_iter().map(|member| member.address).collect()
+    }
+
     fn began_anew(&self) -> Option<u64> {
         // A node that has just joined has no state yet. A read error stops the node elsewhere.
         let known = self.read(|state| Ok(state.cluster()?.zip(Some(state.restarted_at_s()?))));

@@ -2,6 +2,7 @@
 //! attempts.
 
 use super::Timing;
+use super::address_book::AddressBook;
 use super::connection::{NodeConnection, NodeConnector, until_replaced};
 use crate::api::MetadError;
 use crate::backoff::Backoff;
@@ -10,7 +11,8 @@ use crate::connector::Connection;
 use crate::dial::Dial;
 use crate::server::CallError;
 use crate::wire::{Wire, error_of};
-use futures::FutureExt as _;
+use futures::stream::FuturesUnordered;
+use futures::{FutureExt as _, StreamExt as _};
 use qsfs_zstor::id::ClusterId;
 use rand::Rng;
 use std::collections::HashMap;
@@ -32,6 +34,9 @@ const CALL_QUIET: Duration = Duration::from_millis(500);
 /// have to connect to two nodes.
 const CALL_ALLOWANCES: u32 = 2;
 
+/// If a failed connection has taken this long, the call tries all other addresses at once.
+const SLOW_FAILURE: Duration = Duration::from_secs(1);
+
 /// Whether a call changes state, so that a lost answer matters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum CallKind {
@@ -46,6 +51,7 @@ pub(super) struct KnownNodes {
     dial: Arc<dyn Dial>,
     cluster: ClusterId,
     pub(super) timing: Timing,
+    pub(super) book: Arc<AddressBook>,
     state: Mutex<NodesState>,
 }
 
@@ -118,8 +124,8 @@ struct AttemptHistory {
     uncertain: Option<String>,
     /// Newest failure of a node that answered but is not the leader.
     no_leader: Option<String>,
-    /// Newest failure to reach a node.
-    unreachable: Option<String>,
+    /// Each address that was not reached, with its newest failure.
+    unreachable: Vec<(String, String)>,
 }
 
 /// Position of a call in the list of nodes.
@@ -141,17 +147,44 @@ impl AttemptHistory {
         }
     }
 
-    /// The final error after the last attempt.
-    fn final_error(self, kind: CallKind) -> MetadError {
-        match (kind, self.uncertain, self.no_leader, self.unreachable) {
-            (CallKind::Mutation, Some(reason), _, _) => MetadError::Unknown(reason),
-            (_, _, Some(reason), _) => MetadError::NoQuorum(reason),
-            (_, Some(reason), None, _) | (_, None, None, Some(reason)) => {
-                MetadError::Unreachable(reason)
+    /// Notes why an address was not reached. An attempt that the deadline has cut short says less than earlier ones.
+    fn note_unreachable(&mut self, address: String, reason: String, deadline: Instant) {
+        match self.unreachable.iter_mut().find(|known| known.0 == address) {
+            Some(known) if Instant::now() < deadline => known.1 = reason,
+            Some(_) => {}
+            None => self.unreachable.push((address, reason)),
+        }
+    }
+
+    /// Lists all addresses that were not reached. Those with the same failure share it.
+    fn unreachable_text(&self) -> String {
+        let mut groups: Vec<(String, &str)> = Vec::new();
+        for (address, reason) in &self.unreachable {
+            match groups.iter_mut().find(|group| group.1 == reason) {
+                Some(group) => group.0 = format!("{}, {address}", group.0),
+                None => groups.push((address.clone(), reason)),
             }
-            (_, None, None, None) => {
+        }
+        let texts = groups
+            .iter()
+            .map(|(all, reason)| format!("{all}: {reason}"));
+        texts.collect::<Vec<_>>().join("; ")
+    }
+
+    /// The final error after the last attempt. `advice` says how to give a new address.
+    fn final_error(self, kind: CallKind, advice: Option<&String>) -> MetadError {
+        let tried = self.unreachable_text();
+        match (kind, self.uncertain, self.no_leader) {
+            (CallKind::Mutation, Some(reason), _) => MetadError::Unknown(reason),
+            (_, _, Some(reason)) => MetadError::NoQuorum(reason),
+            (_, Some(reason), None) => MetadError::Unreachable(reason),
+            _ if tried.is_empty() => {
                 MetadError::Unreachable("the deadline passed before the first attempt".into())
             }
+            _ => MetadError::Unreachable(match advice {
+                Some(advice) => format!("{tried}. {advice}"),
+                None => tried,
+            }),
         }
     }
 }
@@ -174,6 +207,7 @@ impl KnownNodes {
             dial,
             cluster,
             timing,
+            book: AddressBook::new(cluster),
             state: Mutex::new(state),
         }
     }
@@ -196,6 +230,8 @@ impl KnownNodes {
         let fast_deadline = deadline;
         let mut deadline = deadline;
         let mut attempt_max = self.timing.attempt;
+        let mut has_searched = false;
+        self.add_reloaded();
         loop {
             let (address, round_over) = self.next(hinted.take(), &mut next_node);
             deadline = deadline.max(fast_deadline + self.allowance(&address) * CALL_ALLOWANCES);
@@ -204,16 +240,18 @@ impl KnownNodes {
                     .next_pause()
                     .mul_f64(rand::rng().random_range(0.5..1.5));
                 if timeout_at(deadline, sleep(jittered)).await.is_err() {
-                    return Err(history.final_error(kind));
+                    return Err(self.give_up(history, kind));
                 }
             }
             let left = deadline.saturating_duration_since(Instant::now());
             // An attempt that can only time out would hide the errors of earlier ones.
             if left.is_zero() || (next_node.tries > 1 && left < ATTEMPT_MIN) {
-                return Err(history.final_error(kind));
+                return Err(self.give_up(history, kind));
             }
+            let began = Instant::now();
             let ended = self.attempt(&address, deadline, attempt_max, &call).await;
             deadline = deadline.max(fast_deadline + self.allowance(&address) * CALL_ALLOWANCES);
+            self.note_outcome(&address, ended.as_ref().err());
             match ended {
                 Ok(answer) => {
                     self.lock().leader = Some(address);
@@ -242,18 +280,80 @@ impl KnownNodes {
                         attempt_max = self.timing.attempt * 2;
                     }
                 }
-                Err(AttemptError::Lost { reason, sent }) => {
+                Err(AttemptError::Lost { reason, sent: true }) => {
                     let reason = format!("{address}: {reason}");
                     self.forget_leader(&address);
-                    if sent {
-                        history.no_leader = Some(reason.clone());
-                        history.uncertain = Some(reason);
-                    } else if history.unreachable.is_none() || Instant::now() < deadline {
-                        // An attempt that the deadline has cut short says less than the earlier ones.
-                        history.unreachable = Some(reason);
+                    history.no_leader = Some(reason.clone());
+                    history.uncertain = Some(reason);
+                }
+                Err(AttemptError::Lost { reason, .. }) => {
+                    self.forget_leader(&address);
+                    history.note_unreachable(address.clone(), reason, deadline);
+                    // Only once, because the node that is found may keep pointing to a dead leader.
+                    if began.elapsed() >= SLOW_FAILURE && !has_searched {
+                        has_searched = true;
+                        hinted = Box::pin(self.search(&address, deadline, &mut history)).await;
                     }
                 }
             }
+        }
+    }
+
+    /// Connects to all nodes but `failed` at once, and returns the first that answers. The former addresses of a
+    /// cluster are usually silent, and trying them one after another could take the whole time of a call.
+    async fn search(
+        &self,
+        failed: &str,
+        deadline: Instant,
+        history: &mut AttemptHistory,
+    ) -> Option<String> {
+        let mut opening = FuturesUnordered::new();
+        for address in self.addresses() {
+            if address != failed && Instant::now() < deadline {
+                opening.push(async move {
+                    let opened = self.open(&self.connector(&address), deadline).await;
+                    (address, opened.map(drop))
+                });
+            }
+        }
+        while let Ok(Some((address, opened))) = timeout_at(deadline, opening.next()).await {
+            match opened {
+                Ok(()) => return Some(address),
+                Err(AttemptError::Lost { reason, .. }) => {
+                    history.note_unreachable(address, reason, deadline);
+                }
+                Err(_) => {}
+            }
+        }
+        None
+    }
+
+    /// Notes whether an address leads to the cluster. A node that knows no leader may have been removed from it.
+    fn note_outcome(&self, address: &str, failure: Option<&AttemptError>) {
+        match failure {
+            None | Some(AttemptError::Final { .. } | AttemptError::Redirected(Some(_))) => {
+                self.book.note_answer(address);
+            }
+            Some(AttemptError::Lost { sent: false, .. }) => self.book.note_failure(address),
+            Some(_) => {}
+        }
+    }
+
+    /// Returns the error of a call whose deadline has passed, and looks for new addresses for the next call.
+    fn give_up(&self, history: AttemptHistory, kind: CallKind) -> MetadError {
+        self.book.reload();
+        history.final_error(kind, self.book.advice.get())
+    }
+
+    /// Puts the addresses first that have appeared in the files since this client was created.
+    fn add_reloaded(&self) {
+        let mut new = self.book.take_reloaded();
+        new.truncate(NODES_MAX);
+        let mut state = self.lock();
+        new.retain(|address| !state.known.contains(address));
+        if !new.is_empty() {
+            state.known.splice(..0, new);
+            state.known.truncate(2 * NODES_MAX);
         }
     }
 

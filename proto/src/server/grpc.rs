@@ -360,7 +360,12 @@ impl pb::metad_server::Metad for GrpcService {
             ))
         };
         let (fresh, answer) = answering.await.map_err(|error| status_of(&error))?;
+        let members = message.members_digest.and_then(|known| {
+            let members = self.service.member_addresses();
+            (crate::addresses::digest(&members) != known).then_some(members)
+        });
         Ok(Response::new(pb::AskReply {
+            members: members.unwrap_or_default(),
             applied: fresh.applied,
             answer: answer.to_wire(),
             age_ms: fresh.age_ms,

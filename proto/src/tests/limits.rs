@@ -333,6 +333,7 @@ async fn calls_of_a_connection_wait_for_each_other_beyond_the_limit() {
 async fn unread(mut channel: Channel) -> http::Response<Body> {
     let ask = pb::AskRequest {
         resumes: false,
+        members_digest: None,
         stale: false,
         query: Query::BackendFacts.to_wire(),
     };

@@ -372,6 +372,7 @@ async fn every_request_is_allowed_for_its_roles_only() {
             for stale in [false, true] {
                 let ended = stubs.stub.ask(pb::AskRequest {
                     resumes: false,
+                    members_digest: None,
                     stale,
                     query: query.to_wire(),
                 });
@@ -417,6 +418,7 @@ async fn call(stubs: &mut Stubs, rpc: &str) -> bool {
         "Ask" => {
             let request = pb::AskRequest {
                 resumes: false,
+                members_digest: None,
                 stale: false,
                 query: Query::Volumes.to_wire(),
             };

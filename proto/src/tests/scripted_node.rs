@@ -54,6 +54,8 @@ pub(super) struct TestCluster {
     pub(super) heard: Mutex<Vec<(PeerIdentity, u64)>>,
     /// Time of the last restore that each node reports, by address.
     pub(super) began_anew: Mutex<BTreeMap<String, u64>>,
+    /// Addresses of the members, as all nodes tell them.
+    pub(super) members: Mutex<Vec<String>>,
     /// Events of watches, and the index from which on they are available.
     pub(super) history: tokio::sync::watch::Sender<(u64, Vec<WatchEvent>)>,
     /// Names of the spans in which mutations and reads were handled.
@@ -76,6 +78,7 @@ impl TestCluster {
             tamper: Mutex::default(),
             heard: Mutex::default(),
             began_anew: Mutex::default(),
+            members: Mutex::default(),
             history: tokio::sync::watch::Sender::default(),
             spans: Mutex::default(),
             watches: Mutex::default(),
@@ -464,6 +467,10 @@ impl MetadService for Fake {
             volumes: [1, 2].map(removed).to_vec(),
             grace_ms: 1,
         })
+    }
+
+    fn member_addresses(&self) -> Vec<String> {
+        self.cluster.members.lock().unwrap().clone()
     }
 
     fn began_anew(&self) -> Option<u64> {

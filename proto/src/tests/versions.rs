@@ -23,6 +23,7 @@ async fn adjacent_versions_are_accepted_and_others_refused_with_advice() {
     let ask = async |version: Option<String>| {
         let mut request = Request::new(pb::AskRequest {
             resumes: false,
+            members_digest: None,
             stale: false,
             query: Query::Volumes.to_wire(),
         });

@@ -32,13 +32,18 @@ pub fn replace_with(context: Context) {
     REPLACEMENT.get_or_init(|| context);
 }
 
-/// Loads the cluster file and returns it with its path, or returns what [`replace_with`] has set.
+/// Loads the cluster file and returns it with its path, or returns what [`replace_with`] has set. The clients of the
+/// returned context save the addresses that they learn in the file, or else in the user's state directory.
 pub fn load(cluster: Option<&Path>) -> Result<(Context, Option<PathBuf>), ContextError> {
     if let Some(context) = REPLACEMENT.get() {
         return Ok((context.clone(), None));
     }
     let path = Context::locate(cluster)?;
-    Ok((Context::load(&path)?, Some(path)))
+    let mut context = Context::load(&path)?.keeping_addresses_in_file(&path);
+    if let Ok(dir) = crate::connection::state_dir(&context) {
+        context = context.with_address_fallback(&dir);
+    }
+    Ok((context, Some(path)))
 }
 
 /// Returns the path of the cluster file if the user has named one, with `--cluster` or `$QSFS_CLUSTER`.

@@ -38,17 +38,11 @@ fn reads_within(read: Duration) -> Timing {
 fn new_client(context: &Context, timing: Timing) -> Result<MetadClient, MetadError> {
     // metad needs a client id to apply each request exactly once. This id is used only for this run.
     let own = ClientId::random(&mut os_rng());
-    MetadClient::with_timing(
-        context.endpoints().to_vec(),
-        context.identity(),
-        own,
-        timing,
-    )
+    context.client_with(context.identity(), own, timing)
 }
 
 /// An opened cluster file with a metad client.
 pub struct ClusterConnection {
-    path: Option<PathBuf>,
     context: Context,
     client: MetadClient,
 }
@@ -74,16 +68,12 @@ impl ClusterConnection {
                 .check_not_ended(now_ms(), crate::cluster_file::EXPIRED_ADVICE)
                 .with_context(|| format!("cluster file {}", path.display()))?;
         }
-        Self::of(path, context, timing)
+        Self::of(context, timing)
     }
 
-    fn of(path: Option<PathBuf>, context: Context, timing: Timing) -> anyhow::Result<Self> {
+    fn of(context: Context, timing: Timing) -> anyhow::Result<Self> {
         let client = new_client(&context, timing)?;
-        Ok(Self {
-            path,
-            context,
-            client,
-        })
+        Ok(Self { context, client })
     }
 
     /// Adds the address of another metadata node to the connection.
@@ -119,7 +109,7 @@ impl ClusterConnection {
 
     /// Like [`Self::open_for_status`], for a process that has an identity but no cluster file.
     pub fn without_file(context: Context) -> anyhow::Result<Self> {
-        Self::of(None, context, reads_within(STATUS_DEADLINE))
+        Self::of(context, reads_within(STATUS_DEADLINE))
     }
 
     /// Returns the addresses and the identity with which the connection was made.
@@ -132,33 +122,19 @@ impl ClusterConnection {
         &self.client
     }
 
-    /// Lists the metadata nodes, and saves their addresses in the cluster file, so that the file works as long as one
-    /// of these nodes exists.
+    /// Lists the metadata nodes. Like every read, this saves their addresses in the cluster file.
     pub async fn members(&self) -> anyhow::Result<Vec<Member>> {
-        let members = self.client.members().await?;
-        let mut endpoints: Vec<String> = members
-            .iter()
-            .map(|member| member.address.clone())
-            .collect();
-        endpoints.sort_unstable();
-        if endpoints != self.context.endpoints()
-            && let Some(path) = &self.path
-        {
-            let kept = Context::update(path, |context| context.with_endpoints(endpoints));
-            // The command still works if only root may write the file.
-            if let Err(error) = kept {
-                tracing::debug!(%error, "cannot save the addresses of the metadata nodes");
-            }
-        }
-        Ok(members)
+        Ok(self.client.members().await?)
     }
 
     /// Asks each node separately, and returns the nodes that do not answer. Used when there is no majority.
     pub async fn unreachable_members<'a>(&self, members: &'a [Member]) -> Vec<&'a Member> {
         let asked = members.iter().map(|member| {
             let address = vec![member.address.clone()];
-            let alone = self.context.clone().with_endpoints(address);
-            let client = new_client(&alone, reads_within(SINGLE_NODE_DEADLINE));
+            // A client of the context would also try the other known addresses.
+            let own = ClientId::random(&mut os_rng());
+            let timing = reads_within(SINGLE_NODE_DEADLINE);
+            let client = MetadClient::with_timing(address, self.context.identity(), own, timing);
             tokio::spawn(async move { client.ok()?.stale().members().await.ok() })
         });
         let asked: Vec<_> = asked.collect();

@@ -5,6 +5,7 @@
 
 pub mod address;
 pub mod cluster_file;
+mod compat;
 pub mod connection;
 pub mod endpoints;
 mod error;

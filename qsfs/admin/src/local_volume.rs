@@ -74,8 +74,7 @@ fn kit_of_present(context: &Context, source: &MountSource, state_dir: &Path) -> 
     Some(StateDir::new(present).kit()).filter(|path| path.exists())
 }
 
-/// Checks that the volume exists, so that a mistyped name is not reported as a missing key. Also saves the
-/// current addresses of the metadata nodes, because those in the kit become outdated.
+/// Checks that the volume exists, so that a mistyped name is not reported as a missing key.
 pub async fn check_volume(options: &VolumeOptions) -> anyhow::Result<()> {
     let Some(context) = &options.context else {
         return Ok(());
@@ -88,12 +87,6 @@ pub async fn check_volume(options: &VolumeOptions) -> anyhow::Result<()> {
     let client = context.client(ClientId::random(&mut os_rng()))?;
     match client.volume(&options.volume).await {
         Err(error @ MetadError::NoSuchVolume(_)) => Err(error.into()),
-        Ok(_) => {
-            if let Err(error) = endpoints::refresh(context, &client).await {
-                tracing::debug!(%error, "cannot refresh the addresses of the metadata nodes");
-            }
-            Ok(())
-        }
         // The mount itself reports other errors better.
         _ => Ok(()),
     }

@@ -2,6 +2,7 @@
 
 use crate::CommandError;
 use qsfs_proto::ErrorKind;
+use qsfs_proto::internal::{METAD_VARIABLE, with_given_addresses};
 use std::path::{Path, PathBuf};
 use tokio::process::Command;
 
@@ -10,9 +11,14 @@ pub fn path() -> std::io::Result<PathBuf> {
     std::env::current_exe()
 }
 
-/// Returns a command that runs this program, still without arguments.
+/// Returns a command that runs this program, still without arguments. It inherits the addresses of `--metad`.
 pub fn command() -> std::io::Result<std::process::Command> {
-    path().map(std::process::Command::new)
+    let mut command = std::process::Command::new(path()?);
+    let given = with_given_addresses(&[]);
+    if !given.is_empty() {
+        command.env(METAD_VARIABLE, given.join(","));
+    }
+    Ok(command)
 }
 
 /// Returns the command `qsfs --cluster CLUSTER WORDS`. The child gets its own process group, so signals to the caller's

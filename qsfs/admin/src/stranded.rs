@@ -20,7 +20,7 @@ pub fn connect(
 ) -> anyhow::Result<(ClusterConnection, RecoveryKit)> {
     let kit = RecoveryKit::load(&state.kit())?;
     let (context, _) = cluster_file::resolve_identity(cluster, Some(&kit))?;
-    let context = endpoints::with_known(context, Some(&kit));
+    let context = endpoints::with_known(context, Some(&kit)).keeping_addresses_in_dir(state.root());
     Ok((ClusterConnection::without_file(context)?, kit))
 }
 

@@ -170,14 +170,12 @@ pub(super) async fn reach_nodes(
             agents: Ok(answering),
         },
         Err(error) => {
-            let tried = connection
-                .context()
-                .endpoints()
-                .iter()
-                .map(async |address| {
-                    let fault = prober.diagnose(address).await.err()?;
-                    Some(format!("metad does not answer at {address}: {fault}"))
-                });
+            let known = connection.context().known_addresses();
+            let known = qsfs_proto::internal::with_given_addresses(&known);
+            let tried = known.iter().map(async |address| {
+                let fault = prober.diagnose(address).await.err()?;
+                Some(format!("metad does not answer at {address}: {fault}"))
+            });
             ReachedNodes {
                 problems: join_all(tried).await.into_iter().flatten().collect(),
                 agents: Err(error),

@@ -19,8 +19,9 @@ const CLUSTER_WAIT: Duration = Duration::from_secs(50);
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
 /// Mount options that stand for the option of `qsfs mount` with the same name.
-const LONG_OPTIONS: [&str; 12] = [
+const LONG_OPTIONS: [&str; 13] = [
     "cluster",
+    "metad",
     "kit",
     "state-dir",
     "cache-limit",
@@ -45,7 +46,7 @@ pub(crate) struct HelperArguments {
     /// The options of `qsfs mount -o`, and cluster=FILE, kit=FILE, state_dir=DIR, cache_limit=SIZE,
     /// cache_max_age=DURATION, shutdown_timeout=S, log_level=LEVEL, metrics=ADDRESS:PORT, takeover, standby,
     /// fsync=MODE, tail_rate=SIZE, upload_limit=RATE, download_limit=RATE, max_at_risk=LIMIT,
-    /// compaction_limit=RATE
+    /// compaction_limit=RATE, metad=HOST:PORT
     #[arg(short, value_name = "OPTION,…", value_delimiter = ',')]
     options: Vec<String>,
     /// Ignore unknown options

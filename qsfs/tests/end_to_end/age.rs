@@ -114,7 +114,7 @@ fn a_cluster_that_is_nine_tenths_full_keeps_writing_during_an_outage() {
     );
 }
 
-/// The steps of `docs/guide/carrying-disks.md`.
+/// The steps of `docs/guide/carrying-disks.md`, for an agent that gets its new address when it is started.
 #[test]
 fn a_machine_is_carried_to_another_address() {
     let Some(mut cluster) = patient_three_locations() else {

@@ -66,8 +66,8 @@ page repairs par loc2 ams loc1
 qsfs --local-admin heal resume
 qsfs --local-admin scrub resume
 qsfs --local-admin heal limit loc1 off
-# `age.rs` moves an agent to another address.
-page carrying-disks par loc2 'qsfs agent serve' :
+# The page `storage` below changes the address of an agent, and `moved_cluster.rs` that of a metadata node.
+page carrying-disks par loc2 'qsfs agent set-address' : 'qsfs --local-admin metad set-address' :
 page certificates DIR dev/metad-1/data
 page upgrade
 page snapshots \

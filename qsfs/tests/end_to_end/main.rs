@@ -47,6 +47,7 @@ mod metad_members;
 mod metad_operator;
 mod monitoring;
 mod mount_helpers;
+mod moved_cluster;
 mod nat;
 mod notify;
 mod offline;

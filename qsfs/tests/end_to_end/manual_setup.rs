@@ -1,6 +1,7 @@
 //! A cluster that is set up by hand, one process at a time, and what happens after mistakes.
 
 use crate::manual_cluster::ManualCluster;
+use qsfs_jepsen_tests::binary::Binary;
 use qsfs_jepsen_tests::daemons::{place, printed_tokens};
 use qsfs_jepsen_tests::dev_cluster::skip_reason;
 use qsfs_jepsen_tests::wait::holds;
@@ -238,7 +239,9 @@ fn another_cluster(cluster: &mut ManualCluster) {
         })
         .collect();
     fs::write(&wrong, crossed).unwrap();
-    let refused = cluster.daemons.binary().with_cluster(wrong).run(["status"]);
+    // The usual home directory has saved the right addresses.
+    let elsewhere = Binary::new(crate::harness::PROGRAM, cluster.path("empty-home"));
+    let refused = elsewhere.with_cluster(wrong).run(["status"]);
     assert!(refused.code > 0 && refused.stdout.is_empty(), "{refused:?}");
     assert_eq!(cluster.daemons.stop("stranger"), Some(0));
 }

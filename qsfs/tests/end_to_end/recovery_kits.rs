@@ -85,11 +85,11 @@ fn a_kit_works_after_its_metadata_nodes_were_replaced() {
     let refused = cluster.mount_early(&bare, "mnt1", &["--kit", &early, "--takeover"]);
     refused
         .code_is(13)
-        .fails_naming(&[&cluster.metads[0], "export-kit", "client join"]);
+        .fails_naming(&[&cluster.metads[0], "--metad HOST:PORT"]);
     let refused = bare.run(["key", "verify-kit", "--kit", &early]);
     refused
         .code_is(13)
-        .fails_naming(&[&cluster.metads[0], "export-kit"]);
+        .fails_naming(&[&cluster.metads[0], "--metad HOST:PORT"]);
 
     eprintln!("-- with the new kit it finds the cluster, and from then on with the old one too");
     bare.run(["key", "verify-kit", "--kit", &late]).ok();

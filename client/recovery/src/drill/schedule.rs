@@ -88,6 +88,7 @@ impl DrillScheduler {
             Some(file) => Context::load(file)?,
             None => kit.context(),
         };
+        let context = context.keeping_addresses_in_dir(self.state_dir.root());
         let client = context.client(ClientId::random(&mut os_rng()))?;
         let name = client.volume_by_id(kit.volume_id).await?.name.to_string();
         let volumes = client.status().await?.volumes;

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use qsfs_disk::media::Media;
 use qsfs_fs::store_api::StoreError;
-use qsfs_proto::client::MetadClient;
+use qsfs_proto::client::Timing;
 use qsfs_proto::context::Context;
 use qsfs_proto::identity::LiveIdentity;
 use qsfs_volume::backends::{Backends, ZdbConnector};
@@ -112,7 +112,8 @@ impl ExportConnection {
         certificate::check(context.identity())?;
         let identity = LiveIdentity::from(context.identity());
         let client = ClientId::random(&mut os_rng());
-        let metad = MetadClient::new(context.endpoints().to_vec(), &identity, client)
+        let metad = context
+            .client_with(&identity, client, Timing::default())
             .map_err(MountError::metad("connect to metad"))?;
         let cluster: Arc<dyn Cluster> = Arc::new(metad);
         let volume = cluster.volume_by_id(kit.volume_id).await;

@@ -17,7 +17,7 @@ use qsfs_disk::media::DiskMedia;
 use qsfs_fs::filesystem::Caller;
 use qsfs_proto::ErrorKind;
 use qsfs_proto::api::{Head, MetadError, Volume, VolumeSettings};
-use qsfs_proto::client::MetadClient;
+use qsfs_proto::client::{MetadClient, Timing};
 use qsfs_proto::context::Context;
 use qsfs_proto::identity::LiveIdentity;
 use qsfs_proto::renewal::{ClusterFile, IdentityStore, Renewal};
@@ -196,7 +196,8 @@ impl<'a> LocalSetup<'a> {
             Some(file) => file.client(&dir.client_file())?,
             None => ClientId::random(&mut os_rng()),
         };
-        let metad = MetadClient::new(context.endpoints().to_vec(), &identity, id)
+        let metad = keeping_addresses(context.clone(), options, dir)
+            .client_with(&identity, id, Timing::default())
             .map_err(MountError::metad("connect to metad"))?;
         Ok(Self {
             options,
@@ -275,7 +276,7 @@ impl<'a> LocalSetup<'a> {
             None => metad.volume(&self.options.volume).await,
         };
         let volume = volume.map_err(MountError::metad("look up the volume"))?;
-        let kit = self.kit_for(&volume)?;
+        let mut kit = self.kit_for(&volume)?;
         let mut client_file = match self.known.clone() {
             Some(file) if !belongs_to_deleted_volume(&file, &self.metad, &volume, dir).await? => {
                 file
@@ -286,6 +287,7 @@ impl<'a> LocalSetup<'a> {
         client_file.set_name(&volume.name);
         client_file.save(dir)?;
         if self.options.kit.is_some() {
+            kit.endpoints = self.metad.learned_addresses().merge(&kit.endpoints);
             save_kit(&kit, dir)?;
         }
         Ok(SessionParts {
@@ -356,6 +358,18 @@ impl<'a> LocalSetup<'a> {
                 kit_authority: self.kit.identity.authority(),
             },
         }
+    }
+}
+
+/// Makes the volume save the addresses of the metadata nodes in its cluster file and in its state directory.
+fn keeping_addresses(mut context: Context, options: &VolumeOptions, dir: &StateDir) -> Context {
+    if let Some(file) = &options.cluster_file {
+        context = context.keeping_addresses_in_file(file);
+    }
+    // A mere check of the options must not create the directory.
+    match dir.root().is_dir() {
+        true => context.keeping_addresses_in_dir(dir.root()),
+        false => context,
     }
 }
 

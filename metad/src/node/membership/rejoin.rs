@@ -53,7 +53,7 @@ pub(crate) async fn rejoin(
     authority: &CertificateAuthority,
     shutdown: &CancellationToken,
 ) -> Result<(NodeFile, Identity), NodeError> {
-    let peers = dir.peers()?;
+    let peers = qsfs_proto::internal::with_given_addresses(&dir.peers()?);
     if peers.is_empty() {
         return Err(NodeError::Alone {
             path: dir.path().to_owned(),
