@@ -3,15 +3,13 @@
 use crate::filled_cluster::assert_has;
 use crate::harness::dev_cluster;
 use crate::manual_cluster::ManualCluster;
-use qsfs_jepsen_tests::clock::{FakeClock, find_library};
+use qsfs_jepsen_tests::clock::{FakeClock, HOUR_SECONDS, find_library};
 use qsfs_jepsen_tests::dev_cluster::shell;
 use qsfs_jepsen_tests::requirements::{has_programs, is_root_to};
 use qsfs_jepsen_tests::wait::holds;
 use qsfs_jepsen_tests::{wait_for, wait_for_success};
 use qsfs_proto::clock::now_ms;
 use qsfs_proto::status::Status;
-
-const YEAR_SECONDS: i64 = 365 * 24 * 3_600;
 
 fn has(status: &Status, name: &str, words: &str) -> bool {
     let mut findings = status.findings.iter();
@@ -131,7 +129,7 @@ fn a_node_that_its_clock_cuts_off_is_named() {
     );
 
     // A clock that is wrong by less lets its nodes return.
-    clock.set_wrong_by(YEAR_SECONDS / 12);
+    clock.set_wrong_by(5 * HOUR_SECONDS / 2);
     let status = qsfs.wait_status("the nodes to report their clocks", |status| {
         has(status, "METAD_CLOCK", " ahead of") && has(status, "AGENT_CLOCK", " ahead of")
     });
@@ -139,7 +137,7 @@ fn a_node_that_its_clock_cuts_off_is_named() {
     let mut command = qsfs.command();
     clock.apply_to(command.arg("status"));
     let said = String::from_utf8(command.output().unwrap().stdout).unwrap();
-    assert_has(&said, &["the clock of this machine is 30 d"]);
+    assert_has(&said, &["the clock of this machine is 2 h"]);
 
     clock.set_wrong_by(0);
     qsfs.wait_status("no finding about clocks or backups", |status| {
