@@ -2,13 +2,9 @@
 # shellcheck disable=SC2034,SC2154  # `machines` shares its variables with this file.
 # The cluster replaces its certificate authority as docs/guide/replace-authority.md says, while the mount of m1 stays.
 
-# The command names both services. It starts those that the machine has, and fails for one that is not set up.
 start_services() {
-  local role
-  documented "$1" 'systemctl start qsfs-metad qsfs-agent' || true
-  for role in metad agent; do
-    ! has_service "$1" "$role" || on "$1" "systemctl is-active qsfs-$role"
-  done
+  ! has_service "$1" metad || documented "$1" 'systemctl start qsfs-metad'
+  ! has_service "$1" agent || documented "$1" 'systemctl start qsfs-agent'
 }
 
 # follow MACHINE TOKEN
