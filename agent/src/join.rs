@@ -142,7 +142,8 @@ impl PendingJoin {
             let mut backend = self.config.backend[index].clone();
             let mut is_taken_over = false;
             if let Some(disk) = disk {
-                let (former, fate) = disk.plan(&known, &mut self.config, &mut backend)?;
+                let (former, mut fate) = disk.plan(&known, &mut self.config, &mut backend)?;
+                fate += &disk.warn_of_unused_data(client, former.as_ref()).await?;
                 if let Some(former) = former {
                     let claimant = Claimant {
                         client,

@@ -4,7 +4,7 @@
 pub(crate) mod log_file;
 mod log_filter;
 
-use crate::cli::Cli;
+use crate::cli::{Cli, QsfsCommand};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use qsfs_proto::ErrorKind;
 use serde::{Deserialize, Serialize};
@@ -100,7 +100,11 @@ impl StartReport {
 /// Logs to standard error. The filter is `RUST_LOG`, else `--log-level`, else `info` for daemons and `warn` for
 /// commands.
 pub(crate) fn log_to_stderr(arguments: &Cli) {
-    let default = log_filter::default(arguments.command.is_daemon());
+    let default = match arguments.command {
+        // The libraries report a full target as a failure of the hardware. The command says what has happened.
+        QsfsCommand::Extract(_) => "warn,fjall=off,lsm_tree=off,qsfs_fs=off",
+        _ => log_filter::default(arguments.command.is_daemon()),
+    };
     let default = arguments.log_level.as_deref().unwrap_or(default);
     let variable = std::env::var(EnvFilter::DEFAULT_ENV).ok();
     let filter = variable

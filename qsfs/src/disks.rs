@@ -121,13 +121,26 @@ impl GivenDisks {
             }
             (Some(_), 0) => format!("all {} disks of the cluster are here", listed.len()),
             (Some(label), missing) => format!(
-                "{missing} of the {} disks that the cluster had on {} {} missing; the others may be enough",
+                "{missing} of the {} disks that the cluster had on {} {} missing; {}",
                 listed.len(),
                 format_utc(label.time_ms),
-                if missing == 1 { "is" } else { "are" }
+                if missing == 1 { "is" } else { "are" },
+                self.prospect(label)?
             ),
         };
         Ok(format!("{}{summary}\n", table.render()))
+    }
+
+    /// Says whether the given disks can be enough.
+    fn prospect(&self, label: &ClusterLabel) -> anyhow::Result<String> {
+        let volume = label.state().kept_volume(self.kit.volume_id)?;
+        Ok(match volume.map(|volume| volume.policy) {
+            Some(policy) if policy.geometry.data() > self.backends.len() => format!(
+                "the policy {policy} needs at least {} disks",
+                policy.geometry.data()
+            ),
+            _ => "the others may be enough".to_owned(),
+        })
     }
 
     /// Indexes the pieces. `scratch` is an empty private directory, which must outlive the result.
@@ -142,7 +155,8 @@ impl GivenDisks {
         });
         bar.finish_and_clear();
         let facts = self.label.as_ref();
-        let facts = facts.map(|label| label::facts(label, self.kit.volume_id));
+        let facts =
+            facts.map(|label| label::facts(label, self.kit.volume_id, !self.missing.is_empty()));
         Ok(OpenDisks {
             disks: disks.map_err(failure)?,
             facts: facts.transpose()?.unwrap_or_default(),
@@ -193,8 +207,8 @@ impl OpenDisks {
             (None, StateName::Time(time_ms)) => Ok(WantedState::Time(time_ms)),
             (None, StateName::Number(number)) => {
                 let text = format!(
-                    "these disks do not say which state has the number {number}; give its time instead, such as \
-                     2026-12-20T14:00, or choose a state from `qsfs extract --list`"
+                    "these disks do not say which state has the number {number}; give a time instead, such as \
+                     2026-12-20T14:00, to get the last state before it"
                 );
                 Err(CommandError::new(ErrorKind::NotFound, text).into())
             }
@@ -247,7 +261,7 @@ pub(crate) fn describe_damage(index: &PieceIndex) -> String {
             faults.push(counted(disk.damaged_pieces, "damaged piece"));
         }
         if disk.unreadable_files > 0 {
-            faults.push(counted(disk.unreadable_files as u64, "unreadable file"));
+            faults.push(counted(disk.unreadable_files as u64, "damaged file"));
         }
         faults.extend(disk.is_silent.then(|| "stopped answering".to_owned()));
         let dir = escaped(&disk.dir);

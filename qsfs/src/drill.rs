@@ -46,8 +46,8 @@ pub(crate) struct DrillArguments {
 pub(crate) async fn run(arguments: &DrillArguments, cluster: Option<&Path>) -> anyhow::Result<()> {
     if !arguments.from.is_empty() {
         let outcome = until_interrupted(from_disks::rehearse(arguments, cluster)).await?;
-        let advice =
-            "`qsfs extract --list` with the same kit and disks shows which disks are missing";
+        let advice = "`qsfs extract --list` with the same kit and disks shows whether disks are missing, and \
+                      `qsfs fsck --read-data` looks for damage";
         return verdict(&report(outcome, arguments.json)?, advice);
     }
     let scratch = ScratchVolume::prepare(&arguments.volume, cluster).await?;

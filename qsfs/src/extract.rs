@@ -159,6 +159,12 @@ fn summary(report: &ExtractReport, target: &Path) -> String {
         text += &format!("; it had {} already", counted(report.known, "more file"));
     }
     text.push('\n');
+    if let Some(list) = report.list.as_deref().filter(|_| report.problem_count == 0) {
+        text += &format!(
+            "note: the target is incomplete, and {} says why\n",
+            escaped(list)
+        );
+    }
     if report.without_owner > 0 {
         text += &format!(
             "note: {} files and directories did not keep their owner, which needs root and a filesystem with owners\n",
@@ -177,10 +183,10 @@ fn summary(report: &ExtractReport, target: &Path) -> String {
 
 /// Fails unless the target has all that was asked for.
 fn verdict(report: &ExtractReport, loss: Option<&StateRemark>) -> Result<(), CommandError> {
-    let Some(list) = &report.list else {
+    let list = report.list.as_deref().map(escaped).unwrap_or_default();
+    if report.problem_count == 0 && loss.is_none() {
         return Ok(());
-    };
-    let list = escaped(list);
+    }
     let more_disks = "If you have more disks, run the command again with all of them";
     let lacks_key = matches!(
         loss,
@@ -208,7 +214,10 @@ fn verdict(report: &ExtractReport, loss: Option<&StateRemark>) -> Result<(), Com
         (ErrorKind::DataUnavailable, text)
     } else {
         let files = counted(report.problem_count, "file");
-        let text = format!("{list} lists {files} that could not be written");
+        let text = format!(
+            "{list} lists {files} that could not be written. No existing file is replaced, so another state of the \
+             volume needs a new directory for --to"
+        );
         (ErrorKind::FindingsRemain, text)
     };
     Err(CommandError::new(kind, text))

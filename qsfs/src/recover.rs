@@ -99,9 +99,12 @@ pub(crate) async fn run(arguments: RecoverArguments, cluster: Option<&Path>) -> 
             backup::apply(file, &arguments.node, &arguments.keys, cluster).await?;
             if without_agents {
                 print(
-                    "then start the agents. A machine that was installed again takes its disks back with `qsfs token \
-                     create --role agent` and its former `qsfs agent join`\n",
+                    "then start the agents. A machine that was installed again takes its disks back with `qsfs \
+                     --local-admin token create --role agent` and its former `qsfs agent join`\n",
                 )?;
+            }
+            if arguments.accept_loss {
+                print(&unread.reminder())?;
             }
             Ok(work_dir.remove()?)
         }

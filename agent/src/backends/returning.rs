@@ -14,14 +14,17 @@ use crate::config::{AgentConfig, AgentDir, HostedConfig};
 use crate::metad::claims::Claimant;
 use crate::scrub::presence;
 use qsfs_proto::api::{Backend, Intent, LABEL_FILE, MetadError};
+use qsfs_proto::client::MetadClient;
 use qsfs_proto::units;
-use qsfs_zstor::id::ClusterId;
+use qsfs_zstor::id::{ClusterId, DatafileId, VolumeId};
 use std::fmt::Write as _;
 use std::fs::{self, File, TryLockError};
 use std::path::{Path, PathBuf};
 
 /// The delay of deletions for a disk that shows that its agent had one, but not how long it was.
 const ASSUMED_DELAY_S: u32 = 7 * 86_400;
+/// The files of a backend that has never had a shard are not longer than this.
+const EMPTY_FILE_BYTES_MAX: u64 = 64 << 10;
 
 /// A directory with the marker of a backend of this cluster.
 #[derive(Debug, Clone)]
@@ -144,6 +147,37 @@ impl ReturningDisk {
             let _ = write!(text, "\nbackend {id} is being drained, which continues");
         }
         text
+    }
+
+    /// Warns if the disk has data although the cluster places no shard on it. `former` is the result of [`Self::plan`].
+    pub(crate) async fn warn_of_unused_data(
+        &self,
+        client: &MetadClient,
+        former: Option<&Backend>,
+    ) -> Result<String, AgentError> {
+        if let Some(former) = former {
+            let start = (VolumeId::from_bytes([0; 16]), DatafileId(0));
+            if !client.backend_shards(former.id, start, 1).await?.is_empty() {
+                return Ok(String::new());
+            }
+        }
+        let pieces = self.dir.join(PIECES_DIR);
+        let has_data = move || {
+            let mut files = fs::read_dir(pieces).into_iter().flatten().flatten();
+            Ok(files.any(|file| {
+                file.metadata()
+                    .is_ok_and(|file| file.len() > EMPTY_FILE_BYTES_MAX)
+            }))
+        };
+        if !self.on_disk(has_data).await? {
+            return Ok(String::new());
+        }
+        Ok(format!(
+            "\nWARNING: the cluster uses none of the data on {}, so scrubs will delete it. That is right if its shards \
+             were rebuilt elsewhere. But if files are missing since a `qsfs recover` without this disk, get them now \
+             with `qsfs extract`, or recover again with all disks",
+            self.dir.display()
+        ))
     }
 
     /// An empty backend must not answer for one that has shards.

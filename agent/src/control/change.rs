@@ -30,8 +30,8 @@ pub(crate) struct PlannedChange {
     apply: bool,
     /// The backends of the cluster.
     known: Vec<Backend>,
-    /// The disk that is attached and the backend that it has been, if this agent takes that backend over.
-    returning: Option<(ReturningDisk, Backend)>,
+    /// The disk that is attached if it has been a backend, and that backend if this agent takes it over.
+    returning: Option<(ReturningDisk, Option<Backend>)>,
 }
 
 fn refuse<T>(text: String) -> Result<T, AgentError> {
@@ -76,13 +76,16 @@ pub(crate) async fn prepare(
     let wanted = change.clone();
     let planned = tokio::task::spawn_blocking(move || planned.on_this_machine(&wanted)).await;
     let mut planned = planned.map_err(|error| AgentError::Change(error.to_string()))??;
+    if let Some((disk, former)) = &planned.returning {
+        planned.text += &disk.warn_of_unused_data(client, former.as_ref()).await?;
+    }
     if apply && needs_metad {
         for backend in &own.config.backend {
             // The agent may have got another certificate since its last claims. If a claim is needed and fails, metad
             // refuses the change below.
             drop(own.renew(backend, None).await);
         }
-        if let Some(((disk, former), new)) = planned
+        if let Some(((disk, Some(former)), new)) = planned
             .returning
             .as_ref()
             .zip(planned.config.backend.last())
@@ -185,9 +188,9 @@ impl PlannedChange {
             }
             let (former, fate) = disk.plan(&self.known, &mut self.config, &mut new)?;
             let _ = write!(text, "\n{fate}");
-            self.returning = former.map(|former| (disk, former));
+            self.returning = Some((disk, former));
         }
-        if self.apply && self.returning.is_none() {
+        if self.apply && !matches!(self.returning, Some((_, Some(_)))) {
             hosted::create(&self.engine, &self.config, &new)?;
             self.engine
                 .close_namespace(&new.namespace)

@@ -15,6 +15,7 @@
 
 mod copy;
 pub(crate) mod finish;
+mod list_file;
 pub(crate) mod plan;
 pub(crate) mod report;
 mod target;
@@ -24,7 +25,10 @@ use crate::disks::DiskError;
 use crate::disks::volume::DiskVolume;
 use crate::scratch_table::ScratchTable;
 use finish::CopiedFiles;
+use list_file::Scope;
 use report::Reporter;
+use std::ffi::OsString;
+use std::os::unix::ffi::OsStringExt as _;
 use std::path::PathBuf;
 use std::sync::Arc;
 use target::Target;
@@ -65,12 +69,14 @@ pub fn extract(
     let sequence = volume.filesystem.namespace().applied_sequence();
     let roots_by_name: Vec<_> = roots.iter().map(plan::Root::names).collect();
     let job = postcard::to_stdvec(&(volume.head, sequence, roots_by_name));
+    let snapshots = OsString::from_vec(volume.filesystem.snapshot_directory()?);
+    let scope = Scope::new(&roots, snapshots.as_ref());
     let mut extraction = Extraction {
         volume: &volume,
         target: Target::open(dir)?,
         parts: Parts::open(dir, job.expect("plain data always encodes"))?,
         plan: Arc::new(ScratchTable::create(&dir.scratch().join("plan"))?),
-        reporter: Reporter::begin(dir, &volume.remarks)?,
+        reporter: Reporter::begin(dir, &scope, &volume.remarks)?,
         progress,
     };
     let bytes = extraction.make_plan(&roots)?;

@@ -36,12 +36,17 @@ fn history_in(label: &ClusterLabel, volume: VolumeId) -> anyhow::Result<Option<K
     Ok(KnownHistory::read(&label.state(), &no_backup, volume, &[])?)
 }
 
-pub(super) fn facts(label: &ClusterLabel, volume: VolumeId) -> anyhow::Result<LabelFacts> {
+pub(super) fn facts(
+    label: &ClusterLabel,
+    volume: VolumeId,
+    lacks_disks: bool,
+) -> anyhow::Result<LabelFacts> {
     let listed = label.state().kept_volume(volume)?;
     let history = history_in(label, volume)?;
     Ok(LabelFacts {
         rollbacks: history.map(|known| known.rollbacks).unwrap_or_default(),
         head: listed.map(|listed| (listed.head.datafile, listed.epoch)),
+        lacks_disks,
     })
 }
 

@@ -100,5 +100,9 @@ pub(super) async fn run(arguments: &ExtractArguments, given: GivenDisks) -> anyh
     }
     print_items("PATH", &files)?;
     print_items("SNAPSHOT", &snapshots)?;
-    print_items("STATE", &states)
+    print_items("STATE", &states)?;
+    match paths {
+        Some(_) => Ok(()),
+        None => print("\nthe disks may have further states, which --state reaches by a time\n"),
+    }
 }

@@ -59,9 +59,8 @@ async fn start_in_background(
     log_level: Option<&str>,
 ) -> anyhow::Result<()> {
     let mut command = qsfs_admin::program::command()?;
-    if let Some(level) = log_level {
-        command.args(["--log-level", level]);
-    }
+    // The log of the child goes to the terminal at first.
+    command.args(["--log-level", log_level.unwrap_or("warn")]);
     command.args(["mount", "--foreground", "--report-start"]);
     let named = [
         ("--kit", &arguments.kit),

@@ -57,15 +57,28 @@ impl UnreadBackends {
                 "{refusal}; give the kits that are named above, or add --apply --accept-loss"
             );
         }
-        let ids: Vec<_> = self
-            .0
-            .iter()
-            .map(|backend| backend.id.to_string())
-            .collect();
         format!(
             "{refusal}, and these backends were not read: {}; {HOW_TO_READ}. Only if their disks are gone for good, \
              add --apply --accept-loss",
-            ids.join(", ")
+            self.ids()
         )
+    }
+
+    /// Says what to do if a disk turns up after a recovery that has accepted a loss.
+    pub(super) fn reminder(&self) -> String {
+        if self.0.is_empty() {
+            return String::new();
+        }
+        format!(
+            "WARNING: these backends were not read: {}. If their disks turn up, get the missing files with `qsfs \
+             extract`, or recover again with all disks. An agent that merely takes them back deletes what only they \
+             have\n",
+            self.ids()
+        )
+    }
+
+    fn ids(&self) -> String {
+        let ids = self.0.iter().map(|backend| backend.id.to_string());
+        ids.collect::<Vec<_>>().join(", ")
     }
 }

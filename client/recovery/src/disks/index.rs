@@ -129,7 +129,7 @@ pub(super) struct IndexedDisk {
 pub struct DiskDamage {
     /// The directory of its pieces.
     pub dir: PathBuf,
-    /// The number of its files whose entries could not be listed.
+    /// The number of its files whose entries could not all be listed.
     pub unreadable_files: usize,
     /// The number of pieces that were needed and are damaged.
     pub damaged_pieces: u64,
@@ -275,7 +275,8 @@ impl PieceIndex {
             });
         });
         match listed {
-            Ok(()) => {}
+            // What looked damaged before may have been an entry that an agent was writing.
+            Ok(()) => drop(disk.unreadable_files.lock().remove(&file)),
             // An agent has compacted the file. The next update finds its pieces.
             Err(DatafileError::Io { source, .. }) if source.kind() == ErrorKind::NotFound => {}
             Err(DatafileError::Io { source, .. })
@@ -284,7 +285,7 @@ impl PieceIndex {
                 return Err(DiskError::NoAccess(path));
             }
             Err(error) => {
-                tracing::warn!(%error, "a file of a backend cannot be read");
+                tracing::info!(%error, "a file of a backend cannot be read completely");
                 disk.unreadable_files.lock().insert(file);
             }
         }
@@ -413,10 +414,15 @@ impl PieceIndex {
         Ok(rows.into_iter().all(|pieces: usize| pieces >= needed))
     }
 
-    /// Opens the files of a volume's tail on all disks.
-    pub(super) fn tail_files(&self, volume: VolumeId) -> Vec<StoredTailFile> {
+    /// Opens the files of a volume's tail on all disks. Also returns whether every disk could list its tails.
+    pub(super) fn tail_files(&self, volume: VolumeId) -> (Vec<StoredTailFile>, bool) {
         let of_disk = |disk: &IndexedDisk| StoredTailFile::open_all(&disk.files.tails, volume);
-        self.disks.iter().flat_map(of_disk).collect()
+        let opened: Vec<_> = self.disks.iter().map(of_disk).collect();
+        let are_all_listed = opened.iter().all(Result::is_ok);
+        (
+            opened.into_iter().flatten().flatten().collect(),
+            are_all_listed,
+        )
     }
 
     /// Returns the disks of which something could not be read so far.

@@ -21,6 +21,8 @@ pub enum StateRemark {
     ReplayFailed(String),
     /// The tail cannot be read to its end.
     TailDamaged,
+    /// Disks are missing, and the others have no tail. Nothing shows whether the writer had one.
+    TailMayBeElsewhere,
     /// The disks also hold a history that the state does not continue.
     OtherHistory {
         /// The newest journal of that history.
@@ -42,9 +44,10 @@ impl StateRemark {
             | Self::NewerChangesElsewhere
             | Self::ReplayFailed(_)
             | Self::TailDamaged => true,
-            Self::OtherHistory { .. } | Self::EmptyHistorySkipped | Self::RestoreUnfinished => {
-                false
-            }
+            Self::TailMayBeElsewhere
+            | Self::OtherHistory { .. }
+            | Self::EmptyHistorySkipped
+            | Self::RestoreUnfinished => false,
         }
     }
 }
@@ -67,7 +70,10 @@ impl fmt::Display for StateRemark {
             }
             Self::ReplayFailed(reason) => write!(f, "later changes are missing: {reason}"),
             Self::TailDamaged => f.write_str(
-                "the last changes may be missing: the tail is damaged, or has a key that the kit lacks",
+                "the last changes may be missing: the tail cannot be read, or has a key that the kit lacks",
+            ),
+            Self::TailMayBeElsewhere => f.write_str(
+                "if the volume was in use after that time, its last changes may be on a missing disk",
             ),
             Self::OtherHistory { journal, time_ms } => {
                 f.write_str("the disks also hold changes that this state does not continue")?;

@@ -41,6 +41,8 @@ pub struct LabelFacts {
     pub rollbacks: BTreeMap<Epoch, DatafileId>,
     /// The head of the volume, and the epoch of its writer.
     pub head: Option<(DatafileId, Epoch)>,
+    /// Whether the label lists disks that were not given.
+    pub lacks_disks: bool,
 }
 
 /// Identifies a journal or a checkpoint. All stripes with one name have the same contents.

@@ -35,6 +35,7 @@ pub struct VolumeDisks {
     volume: VolumeId,
     key: VolumeKey,
     tail: Vec<StoredTailFile>,
+    are_all_tails_listed: bool,
     scratch: PathBuf,
 }
 
@@ -96,13 +97,14 @@ impl VolumeDisks {
         index.update(expect, progress)?;
         // Running agents remove an entry of the tail when its journal is stored. So the tail is opened first, and the
         // index is then brought up to date, which also completes what was pushed while the first update ran.
-        let tail = index.tail_files(kit.volume_id);
+        let (tail, are_all_tails_listed) = index.tail_files(kit.volume_id);
         index.update(expect, progress)?;
         Ok(Self {
             index: Arc::new(index),
             volume: kit.volume_id,
             key: kit.key.clone(),
             tail,
+            are_all_tails_listed,
             scratch: scratch.to_owned(),
         })
     }
@@ -146,7 +148,12 @@ impl VolumeDisks {
         if wanted == WantedState::Newest {
             let label_head = label.head.filter(|_| remarks.is_empty());
             let is_behind = label_head.is_some_and(|(id, epoch)| id > head.0 && epoch >= head.1);
+            let has_tail = self.tail.iter().any(|file| file.segment.epoch >= head.1);
+            state.tail.is_damaged |= !has_tail && !self.are_all_tails_listed;
             remarks.extend(missing_changes(chain.newer, state.tail, is_behind));
+            if label.lacks_disks && !has_tail && !remarks.iter().any(StateRemark::is_loss) {
+                remarks.push(StateRemark::TailMayBeElsewhere);
+            }
             remarks.extend(search.other_history(&chain.spans, label).await?);
         } else {
             remarks.extend(chain.newer);
@@ -329,6 +336,6 @@ impl DiskVolume {
 /// epoch. Blocks.
 pub fn newest_tail_ms(backends: &[BackendFiles], kit: &RecoveryKit) -> Option<u64> {
     let of_backend = |files: &BackendFiles| StoredTailFile::open_all(&files.tails, kit.volume_id);
-    let files = backends.iter().flat_map(of_backend).collect();
+    let files = backends.iter().flat_map(of_backend).flatten().collect();
     newest_time(files, kit.volume_id, &kit.key).map(time_ms)
 }

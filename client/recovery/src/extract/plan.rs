@@ -7,7 +7,8 @@
 //! l | number                               a further name
 //! ```
 
-use super::report::{FileFault, LIST_FILE};
+use super::list_file::LIST_FILE;
+use super::report::FileFault;
 use super::target::Existing;
 use super::work_dir::{DataPosition, WORK_DIR};
 use super::{ExtractProgress, Extraction};
@@ -85,6 +86,10 @@ pub(super) type PlannedLink = (PlannedFile, PlannedPath);
 pub(super) struct Root(Vec<(Vec<u8>, Attributes)>);
 
 impl Root {
+    pub(super) fn path(&self) -> PathBuf {
+        self.names().into_iter().map(OsStr::from_bytes).collect()
+    }
+
     pub(super) fn names(&self) -> Vec<&[u8]> {
         self.0.iter().map(|(name, _)| name.as_slice()).collect()
     }

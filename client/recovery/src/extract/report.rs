@@ -1,25 +1,16 @@
-//! What an extraction has done, and the file in the target that says what is incomplete.
+//! What an extraction has done, and what it could not do.
 
+use super::list_file::{ListFile, Scope};
 use super::work_dir::ExtractDir;
 use crate::disks::DiskError;
 use crate::disks::remark::StateRemark;
 use crate::local_file::Lacking;
 use rustix::io::Errno;
-use std::fs::{self, File};
-use std::io::{self, BufWriter, ErrorKind, Write};
-use std::os::unix::fs::OpenOptionsExt;
+use std::io;
 use std::path::{Path, PathBuf};
 
-/// The target has this file for as long as it lacks anything.
-pub(super) const LIST_FILE: &str = "QSFS-INCOMPLETE.txt";
 /// The number of problems that stay in memory. The list has all.
 const KEPT_PROBLEMS_MAX: usize = 1_000;
-
-const UNFINISHED: &str = "The extraction into this directory has not finished, so files are missing.\n\
-    Run the same `qsfs extract` command again. It continues where it has stopped.\n";
-const INCOMPLETE: &str = "This directory lacks a part of the volume. What is missing is listed below.\n\
-    A file whose name ends in .qsfs-incomplete has zeros where its data is missing.\n\
-    If you find more disks, run `qsfs extract` again with all of them and with the same --to.\n\n";
 
 /// Why a file is not in the target as it is in the volume.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -108,7 +99,7 @@ pub struct ExtractReport {
     pub without_owner: u64,
     /// The number of files with other attributes that this user may not set, or that the target does not support.
     pub without_attributes: u64,
-    /// The file that lists all that is missing, if anything is.
+    /// The file that lists all that is missing, if anything is. That includes other paths of earlier extractions.
     pub list: Option<PathBuf>,
 }
 
@@ -117,8 +108,7 @@ pub(super) struct Reporter {
     pub(super) report: ExtractReport,
     target: PathBuf,
     /// The list as it will be at the end.
-    draft: (PathBuf, BufWriter<File>),
-    is_state_incomplete: bool,
+    list: ListFile,
 }
 
 /// Whether an error of the target concerns all files, so that it is of no use to go on.
@@ -127,37 +117,21 @@ fn is_fatal(errno: Errno) -> bool {
     [E::NOSPC, E::DQUOT, E::IO, E::ROFS, E::NOTCONN, E::MFILE].contains(&errno)
 }
 
-fn create_anew(path: &Path) -> io::Result<File> {
-    match fs::remove_file(path) {
-        Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
-        _ => {}
-    }
-    // The names of the files may be secret.
-    let mut options = File::options();
-    options.write(true).create_new(true).mode(0o600).open(path)
-}
-
 impl Reporter {
     /// Marks the target as unfinished.
-    pub(super) fn begin(dir: &ExtractDir, remarks: &[StateRemark]) -> Result<Self, DiskError> {
-        let list = dir.target().join(LIST_FILE);
-        create_anew(&list)
-            .and_then(|mut file| file.write_all(UNFINISHED.as_bytes()))
-            .map_err(DiskError::io("write", &list))?;
-        let mut head = INCOMPLETE.to_owned();
-        let losses = remarks.iter().filter(|remark| remark.is_loss());
-        head.extend(losses.clone().map(|remark| format!("{remark}\n")));
-        let path = dir.scratch().join(LIST_FILE);
-        let draft = create_anew(&path).and_then(|mut file| {
-            file.write_all(head.as_bytes())?;
-            Ok(BufWriter::new(file))
-        });
-        let draft = draft.map_err(DiskError::io("write", &path))?;
+    pub(super) fn begin(
+        dir: &ExtractDir,
+        scope: &Scope,
+        remarks: &[StateRemark],
+    ) -> Result<Self, DiskError> {
+        let mut list = ListFile::begin(dir, scope)?;
+        for loss in remarks.iter().filter(|remark| remark.is_loss()) {
+            list.add_to_all(scope, loss)?;
+        }
         Ok(Self {
             report: ExtractReport::default(),
             target: dir.target().to_owned(),
-            draft: (path, draft),
-            is_state_incomplete: losses.count() > 0,
+            list,
         })
     }
 
@@ -172,8 +146,7 @@ impl Reporter {
             path: path.to_owned(),
             fault,
         };
-        let (draft, file) = &mut self.draft;
-        writeln!(file, "{problem}").map_err(DiskError::io("write", draft))?;
+        self.list.add(path, &problem.fault)?;
         if report.problems.len() < KEPT_PROBLEMS_MAX {
             report.problems.push(problem);
         }
@@ -236,16 +209,7 @@ impl Reporter {
 
     /// Replaces the mark of an unfinished extraction with the list of what is missing, or removes it.
     pub(super) fn end(&mut self) -> Result<(), DiskError> {
-        let list = self.target.join(LIST_FILE);
-        if self.report.problem_count == 0 && !self.is_state_incomplete {
-            return fs::remove_file(&list).map_err(DiskError::io("remove", &list));
-        }
-        let (draft, file) = &mut self.draft;
-        file.flush()
-            .and_then(|()| file.get_ref().sync_data())
-            .and_then(|()| fs::rename(draft, &list))
-            .map_err(DiskError::io("write", &list))?;
-        self.report.list = Some(list);
+        self.report.list = self.list.publish()?;
         Ok(())
     }
 }

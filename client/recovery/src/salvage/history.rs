@@ -11,7 +11,7 @@
 
 use super::branches::{Branches, thin_out};
 use super::chain::{MetaSpan, chain_to, predecessors};
-use super::{Salvage, Salvaged, Search, Stripes};
+use super::{RESTORE_EPOCH_GAP, Salvage, Salvaged, Search, Stripes};
 use qsfs_metad_state::state::retention::import::{
     FoundState, KnownHistory, RecoveredVolume, state_of,
 };
@@ -122,7 +122,13 @@ impl HistorySources<'_> {
 
     /// Returns the earliest and the latest time that a journal can have. Returns `None` if metad has listed the states
     /// of that time.
-    fn unlisted_times(&self, span: &MetaSpan) -> Option<(u64, u64)> {
+    fn unlisted_times(&self, span: &MetaSpan, volume: &Volume) -> Option<(u64, u64)> {
+        // An earlier recovery has found nothing of the volume, so its label says nothing about the former journals.
+        if volume.head == Head::default()
+            && volume.epoch.0.saturating_sub(span.epoch.0) >= RESTORE_EPOCH_GAP
+        {
+            return Some((0, self.label_ms));
+        }
         let position = (span.epoch, span.id);
         let backup = self.known.backup.as_ref();
         let newer = &self.known.newer;
@@ -330,7 +336,8 @@ impl Search<'_> {
             .keys()
             .filter(|at| spans[**at].first.is_some() && spans[**at].epoch >= branch)
             .filter_map(|at| {
-                let (from_ms, until_ms) = sources.unlisted_times(&spans[*at])?;
+                let (from_ms, until_ms) =
+                    sources.unlisted_times(&spans[*at], self.salvage.volume)?;
                 Some((
                     spans[*at].epoch,
                     *at,

@@ -168,7 +168,10 @@ fn damaged_disks_give_all_that_is_left_and_name_the_rest() {
             "extract {KIT} --from ~/half/agent-loc1-1 --to ~/none"
         ))
         .code_is(14);
-    assert_has(&one.stdout, &["MISSING", "loc2", "6 of the 8 disks"]);
+    assert_has(
+        &one.stdout,
+        &["MISSING", "loc2", "6 of the 8 disks", "at least 4"],
+    );
     assert_has(&one.stderr, &["too few"]);
     disks.shell("! test -e none");
 
@@ -188,6 +191,10 @@ fn damaged_disks_give_all_that_is_left_and_name_the_rest() {
             "{path}"
         );
     }
+    // An extraction of another path is complete, but the target is not.
+    let other = disks.run(&format!("extract {KIT} {half} --to ~/out symlink"));
+    assert_has(&other.ok().stdout, &["the target is incomplete"]);
+    assert_eq!(disks.shell("cat out/QSFS-INCOMPLETE.txt"), list);
     // Every file under its own name is right.
     disks
         .run(&format!("extract {KIT} --from ~/dev --to ~/whole"))
@@ -203,6 +210,21 @@ fn damaged_disks_give_all_that_is_left_and_name_the_rest() {
         ))
         .ok();
     disks.assert_complete("out", &format!("{NEWEST}/tree.sha256"));
+}
+
+#[test]
+fn changes_that_may_be_in_an_unseen_tail_are_mentioned() {
+    let Some(disks) = ReleasedDisks::unpack(NEWEST) else {
+        return;
+    };
+    disks.shell("rm -r dev/agent-loc2-* dev/agent-*/data/backend-*/tails");
+    let list = format!("extract {KIT} --from ~/dev --list");
+    assert_has(&disks.run(&list).ok().stdout, &["may be on a missing disk"]);
+    // A file cannot be listed, like a directory on a bad sector.
+    disks.shell("touch dev/agent-loc1-1/data/backend-1/tails");
+    let extract = format!("extract {KIT} --from ~/dev --to ~/out symlink");
+    let output = disks.run(&extract).code_is(14);
+    assert_has(&output.stdout, &["the tail cannot be read"]);
 }
 
 /// Finds the headers of pieces by their magic bytes, and changes a byte of the largest one with file contents.

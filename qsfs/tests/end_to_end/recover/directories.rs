@@ -42,7 +42,8 @@ fn a_first_attempt_with_too_few_disks_hides_nothing_from_a_second_one() {
     );
 
     // The owner accepts the loss all the same, starts everything, and finds the volume empty.
-    cluster.run(&(recover(&first) + " --accept-loss")).ok();
+    let accepted = cluster.run(&(recover(&first) + " --accept-loss")).ok();
+    assert_has(&accepted.stdout, &["If their disks turn up"]);
     cluster.serve_first_metad();
     let start_agents = |cluster: &mut qsfs_jepsen_tests::losses::ThreeLocations| {
         for agent in &agents {

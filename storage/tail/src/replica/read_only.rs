@@ -6,7 +6,7 @@ use qsfs_disk::datafile::{Datafile, DatafileError, DatafileReader};
 use qsfs_disk::media::{DiskMedia, Media};
 use qsfs_types::api::SegmentId;
 use qsfs_zstor::id::VolumeId;
-use std::io::ErrorKind;
+use std::io::{self, ErrorKind};
 use std::path::Path;
 use std::sync::Arc;
 
@@ -23,16 +23,29 @@ pub struct StoredTailFile {
 }
 
 impl StoredTailFile {
-    /// Opens all files of a volume's tail in the directory of a [`super::ReplicaStore`].
-    pub fn open_all(dir: &Path, volume: VolumeId) -> Vec<Self> {
+    /// Opens all files of a volume's tail in the directory of a [`super::ReplicaStore`]. Fails if that directory
+    /// exists but cannot be listed.
+    pub fn open_all(dir: &Path, volume: VolumeId) -> io::Result<Vec<Self>> {
         let media: Arc<dyn Media> = Arc::new(DiskMedia);
         let mut files = Vec::new();
-        for name in media.list(dir).unwrap_or_default() {
+        let list = |dir: &Path| match media.list(dir) {
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(Vec::new()),
+            listed => listed,
+        };
+        for name in list(dir)? {
             let Some((_, segment)) = parse_name(&name).filter(|(of, _)| *of == volume) else {
                 continue;
             };
             let dir = dir.join(name);
-            for name in media.list(&dir).unwrap_or_default() {
+            let Ok(names) = list(&dir) else {
+                files.push(Self {
+                    segment,
+                    first: 0,
+                    reader: None,
+                });
+                continue;
+            };
+            for name in names {
                 let Ok(first) = u64::from_str_radix(&name, 16) else {
                     continue;
                 };
@@ -57,6 +70,6 @@ impl StoredTailFile {
                 });
             }
         }
-        files
+        Ok(files)
     }
 }

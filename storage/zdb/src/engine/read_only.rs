@@ -60,7 +60,8 @@ impl ReadOnlyNamespace {
         self.dir.join(file_name(file))
     }
 
-    /// Passes the entries of a datafile to `visit`. Damaged and unfinished entries are skipped.
+    /// Passes the entries of a datafile to `visit`. Damaged parts are skipped, and the first of them is the
+    /// error in the end.
     pub fn list(
         &self,
         file: u32,
@@ -105,13 +106,15 @@ impl ReadOnlyNamespace {
         let files = OpenFiles::new(media, 1);
         let reader = DatafileReader::on_demand(&files, &path, file_header(file), id);
         let mut frames = reader.frame_infos(covered);
+        let mut outcome = Ok(());
         while let Some(frame) = frames.next_info() {
             match frame.map(|frame| EntryInfo::decode_frame(file, &frame)) {
                 Ok(FrameKind::Entry(entry)) => visit(&entry),
-                Ok(_) | Err(DatafileError::Damaged { .. }) => {}
+                Ok(_) => {}
+                Err(error @ DatafileError::Damaged { .. }) => outcome = outcome.and(Err(error)),
                 Err(error) => return Err(error),
             }
         }
-        Ok(())
+        outcome
     }
 }
