@@ -2,7 +2,7 @@
 
 use qsfs_zstor::id::{LocationName, NodeName};
 use std::net::SocketAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
 #[doc(hidden)]
@@ -78,12 +78,17 @@ pub enum OptionError {
     },
 }
 
-/// Whether a text that should name a directory is a URL, or has a form such as `host:/path` or `remote:bucket`. As a
-/// relative path, it would name a new directory on the system disk.
+/// Whether a text that should name a directory is a URL, or has a form such as `host:/path`, `remote:bucket` or
+/// `//server/share`. As a path, it would name a new directory on the system disk.
 #[doc(hidden)]
 pub fn is_remote_address(text: &str) -> bool {
     let first = text.split('/').next().unwrap_or_default();
-    first.contains(':')
+    // A script may have put `/` before an absolute path.
+    let server = text
+        .strip_prefix("//")
+        .and_then(|rest| rest.split('/').next());
+    let is_share = server.is_some_and(|server| !Path::new("/").join(server).is_dir());
+    first.contains(':') || first.starts_with(r"\\") || is_share
 }
 
 fn backend_advice(text: &str) -> &'static str {
@@ -249,6 +254,12 @@ mod tests {
                 prop_assert_eq!(spec.dir, PathBuf::from(dir));
             }
         }
+    }
+
+    #[test]
+    fn a_windows_share_is_no_directory() {
+        assert!(is_remote_address("//no-such-nas/share") && is_remote_address(r"\\nas\share"));
+        assert!(!is_remote_address("//proc/disk"));
     }
 
     #[test]

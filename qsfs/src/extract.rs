@@ -156,7 +156,10 @@ fn summary(report: &ExtractReport, target: &Path) -> String {
         escaped(target)
     );
     if report.known > 0 {
-        text += &format!("; it had {} already", counted(report.known, "more file"));
+        text += &format!(
+            "; it had {} with the right size and time",
+            counted(report.known, "more file")
+        );
     }
     text.push('\n');
     if let Some(list) = report.list.as_deref().filter(|_| report.problem_count == 0) {
@@ -201,8 +204,9 @@ fn verdict(report: &ExtractReport, loss: Option<&StateRemark>) -> Result<(), Com
         (ErrorKind::WrongKey, text.to_owned())
     } else if report.incomplete > 0 {
         let text = format!(
-            "{list} lists {}. What is left of each has a name that ends in .qsfs-incomplete. {more_disks}. A \
-             snapshot or an earlier state may have these files too",
+            "{list} lists {}. What is left of each has a name that ends in .qsfs-incomplete. {more_disks}. Another \
+             state or a snapshot may have these files too. Of an earlier state, the disks keep all data only under \
+             retention",
             counted(report.incomplete, "incomplete file")
         );
         (ErrorKind::DataUnavailable, text)
@@ -215,8 +219,8 @@ fn verdict(report: &ExtractReport, loss: Option<&StateRemark>) -> Result<(), Com
     } else {
         let files = counted(report.problem_count, "file");
         let text = format!(
-            "{list} lists {files} that could not be written. No existing file is replaced, so another state of the \
-             volume needs a new directory for --to"
+            "{list} lists {files} that could not be written as in the volume. No existing file is replaced, so \
+             another state of the volume needs a new directory for --to"
         );
         (ErrorKind::FindingsRemain, text)
     };

@@ -210,10 +210,16 @@ async fn verify(path: &Path, cluster: Option<&Path>) -> anyhow::Result<()> {
     let is_replaced = file
         .as_ref()
         .is_some_and(|file| file.identity().has_newer_authority_than(&kit.identity));
+    let cannot_ask = || {
+        format!(
+            "{} matches its checksum, so `qsfs extract` can use it. Whether its key is the current one is unknown, \
+             because the certificate in the kit has expired or is missing, and there is no cluster file to connect \
+             with",
+            path.display()
+        )
+    };
     let context = if ended || is_replaced {
-        let connection = ClusterConnection::open(cluster).context(
-            "the certificate in the kit has expired or is missing, and there is no cluster file to connect with",
-        )?;
+        let connection = ClusterConnection::open(cluster).with_context(cannot_ask)?;
         endpoints::with_known(connection.context().clone(), Some(&kit))
     } else {
         match &file {

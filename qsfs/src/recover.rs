@@ -86,6 +86,11 @@ pub(crate) async fn run(arguments: RecoverArguments, cluster: Option<&Path>) -> 
         apply: arguments.apply,
         accept_loss: arguments.accept_loss,
     };
+    let without_consent = Consent {
+        accept_loss: false,
+        ..consent
+    };
+    let has_loss = matches!(plan.decide(without_consent), Decision::Refuse);
     match plan.decide(consent) {
         Decision::Refuse => {
             Err(CommandError::new(ErrorKind::FindingsRemain, unread.advice()).into())
@@ -103,7 +108,7 @@ pub(crate) async fn run(arguments: RecoverArguments, cluster: Option<&Path>) -> 
                      --local-admin token create --role agent` and its former `qsfs agent join`\n",
                 )?;
             }
-            if arguments.accept_loss {
+            if has_loss {
                 print(&unread.reminder())?;
             }
             Ok(work_dir.remove()?)

@@ -39,7 +39,17 @@ impl ReturningDisk {
     /// Reads a directory that is to become a backend. Returns `None` if it is vacant, and refuses foreign contents.
     pub(crate) fn inspect(cluster: ClusterId, dir: &Path) -> Result<Option<Self>, AgentError> {
         if hosted::is_vacant(dir).map_err(AgentError::io("list", dir))? {
-            return Ok(None);
+            let mut above = dir.ancestors().skip(1);
+            return match above.find(|above| above.join(MARKER_FILE).exists()) {
+                Some(outer) => Err(AgentError::Backend {
+                    path: dir.to_owned(),
+                    reason: format!(
+                        "it lies within the backend {}; choose a directory outside of that one",
+                        outer.display()
+                    ),
+                }),
+                None => Ok(None),
+            };
         }
         let marker = BackendMarker::read(dir).map_err(|error| AgentError::Backend {
             path: dir.to_owned(),

@@ -225,8 +225,8 @@ impl PlannedChange {
                  {id}`"
             ),
             false => format!(
-                "{shown} is backend {id} of this agent or a copy of it, which is not a second backend; to use it, \
-                 mount it at {}",
+                "{shown} is backend {id} of this agent or a copy of it, which is not a second backend. A copy may lack \
+                 the newest shards, so use it only if the original is lost, and then mount it at {}",
                 own_dir.display()
             ),
         })

@@ -42,8 +42,13 @@ impl KitMount {
     /// cluster file nor its saved addresses can help.
     pub(super) fn command(home: &Path) -> std::io::Result<Command> {
         let mut command = program::command()?;
+        // These are the addresses that the user has given with `--metad`.
+        let given: Vec<_> = (command.get_envs())
+            .filter_map(|(name, value)| Some((name.to_owned(), value?.to_owned())))
+            .collect();
         command
             .env_clear()
+            .envs(given)
             .envs(std::env::var_os("PATH").map(|path| ("PATH", path)))
             .env("HOME", home)
             .args(["mount", "--foreground", "--report-start", "--metrics=off"])

@@ -193,8 +193,12 @@ pub(crate) fn warn_of_new_address(
     if known.contains(&address) {
         return Ok(());
     }
+    let own = match address.parse::<std::net::SocketAddr>() {
+        Ok(listen) if listen.ip().is_unspecified() => "the address of this machine",
+        _ => &address,
+    };
     print(&format!(
-        "the agents look for metadata nodes at {}: use one of these addresses, or add {address} to `metad` in their \
+        "the agents look for metadata nodes at {}: use one of these addresses, or add {own} to `metad` in their \
          agent.toml and restart them\n",
         known.join(", ")
     ))

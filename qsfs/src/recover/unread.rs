@@ -54,7 +54,8 @@ impl UnreadBackends {
         let refusal = "nothing was changed, because something is missing";
         if self.0.is_empty() {
             return format!(
-                "{refusal}; give the kits that are named above, or add --apply --accept-loss"
+                "{refusal}; give the kits that are named above, if any, and the newest copy of each disk. If you have \
+                 no others, add --apply --accept-loss"
             );
         }
         format!(
@@ -64,17 +65,16 @@ impl UnreadBackends {
         )
     }
 
-    /// Says what to do if a disk turns up after a recovery that has accepted a loss.
+    /// Says what to do if a disk or a kit turns up after a recovery that has accepted a loss.
     pub(super) fn reminder(&self) -> String {
-        if self.0.is_empty() {
-            return String::new();
+        let mut text = "WARNING: the cluster will not show what is MISSING above, and will not report it. If a disk or \
+                        a kit turns up, get the files with `qsfs extract`, or recover again with all disks and kits. \
+                        Do that within 30 days, because the agents then delete the data that no volume uses"
+            .to_owned();
+        if !self.0.is_empty() {
+            text += &format!(". These backends were not read: {}", self.ids());
         }
-        format!(
-            "WARNING: these backends were not read: {}. If their disks turn up, get the missing files with `qsfs \
-             extract`, or recover again with all disks. An agent that merely takes them back deletes what only they \
-             have\n",
-            self.ids()
-        )
+        text + "\n"
     }
 
     fn ids(&self) -> String {

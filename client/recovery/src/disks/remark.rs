@@ -21,7 +21,7 @@ pub enum StateRemark {
     ReplayFailed(String),
     /// The tail cannot be read to its end.
     TailDamaged,
-    /// Disks are missing, and the others have no tail. Nothing shows whether the writer had one.
+    /// Disks are missing, and no tail on the others continues the state. Nothing shows whether the writer went on.
     TailMayBeElsewhere,
     /// The disks also hold a history that the state does not continue.
     OtherHistory {

@@ -151,7 +151,10 @@ impl VolumeDisks {
             let has_tail = self.tail.iter().any(|file| file.segment.epoch >= head.1);
             state.tail.is_damaged |= !has_tail && !self.are_all_tails_listed;
             remarks.extend(missing_changes(chain.newer, state.tail, is_behind));
-            if label.lacks_disks && !has_tail && !remarks.iter().any(StateRemark::is_loss) {
+            if label.lacks_disks
+                && state.tail.operations == 0
+                && !remarks.iter().any(StateRemark::is_loss)
+            {
                 remarks.push(StateRemark::TailMayBeElsewhere);
             }
             remarks.extend(search.other_history(&chain.spans, label).await?);

@@ -19,7 +19,8 @@ const HEAD: &str = "This directory lacks a part of the volume. What is missing i
     A file whose name ends in .qsfs-incomplete has zeros where its data is missing.\n\
     If you find more disks, run `qsfs extract` again with all of them. Give the same --to, unless a line says that\n\
     changes are missing. Then give a new directory, because an extraction never replaces or removes a file.\n\n";
-const UNFINISHED: &str = "the extraction has not finished, so files are missing; run the same command again to continue it";
+const UNFINISHED: &str =
+    "the extraction has not finished, so files are missing; repeat the command";
 
 /// The paths that an extraction was asked for, as the list has them.
 pub(super) struct Scope {

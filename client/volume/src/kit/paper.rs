@@ -331,7 +331,15 @@ pub(super) fn read(tidy: &str) -> Option<Result<Fields, TextError>> {
     for line in tidy.lines() {
         typed.add(line);
     }
-    let is_paper = !typed.correct.is_empty() || typed.similar >= SIMILAR_LINES_MIN;
+    // Without its number, a line still ends with a slash and its check digits.
+    let has_check = |line: &&str| {
+        let check = line.rsplit_once(" / ").map(|(_, check)| check.trim());
+        check.is_some_and(|check| {
+            check.len() == CHECK_DIGITS && check.chars().all(|char| char.is_ascii_hexdigit())
+        })
+    };
+    let similar = typed.similar.max(tidy.lines().filter(has_check).count());
+    let is_paper = !typed.correct.is_empty() || similar >= SIMILAR_LINES_MIN;
     is_paper.then(|| typed.into_fields())
 }
 
@@ -404,6 +412,10 @@ mod tests {
             );
         };
         refusal(&|typed| drop(typed.remove(4)), "line 5 is missing");
+        refusal(
+            &|typed| typed.iter_mut().for_each(|line| drop(line.drain(..2))),
+            "type the number",
+        );
         refusal(&|typed| drop(typed.pop()), "line 9 is missing");
         refusal(&|typed| typed[3] = lines[2].clone(), "line 4 is missing");
         refusal(

@@ -50,6 +50,8 @@ pub(crate) fn open_session(
         }
         let serial = term.next_serial();
         term.facts.session_began(agent, now_ms);
+        // The agent may have brought a disk with shards that were reported as missing, so failed rebuilds may work now.
+        term.facts.failed.clear();
         term.index.retry_blocked();
         term.sessions
             .insert(agent, SessionHandle { serial, orders });

@@ -43,7 +43,7 @@ fn a_first_attempt_with_too_few_disks_hides_nothing_from_a_second_one() {
 
     // The owner accepts the loss all the same, starts everything, and finds the volume empty.
     let accepted = cluster.run(&(recover(&first) + " --accept-loss")).ok();
-    assert_has(&accepted.stdout, &["If their disks turn up"]);
+    assert_has(&accepted.stdout, &["within 30 days", "were not read"]);
     cluster.serve_first_metad();
     let start_agents = |cluster: &mut qsfs_jepsen_tests::losses::ThreeLocations| {
         for agent in &agents {
