@@ -85,6 +85,9 @@ fn every_process_takes_a_new_address_once_and_keeps_it() {
     machine.run([arguments, &["--metad", &new]].concat()).ok();
     machine.run(["umount", &read]).ok();
     machine
+        .run(["drill", "v", "--kit", &kit, "--metad", &new])
+        .ok();
+    machine
         .run(["key", "verify-kit", "--kit", &kit])
         .code_is(3)
         .fails_naming(&["have moved", "export-kit"]);

@@ -66,6 +66,13 @@ impl ThreeMachines {
         ))
     }
 
+    /// Joins and starts a new agent with the disk of one that was stopped.
+    fn take_over(&mut self, place: &str, disk: &str) {
+        let (_, name) = place.split_once('/').unwrap();
+        wait_for_success("the join", || self.join(name, place, disk));
+        self.0.daemons.serve("agent", name, &[]);
+    }
+
     /// Waits until the backends 1 to 4 are as `wanted`, such as `a1 up`.
     fn wait_for_backends(&self, wanted: [&str; 4]) -> Status {
         self.0.qsfs.wait_status(&format!("{wanted:?}"), |status| {
@@ -181,4 +188,30 @@ fn disks_return_under_their_ids_and_a_copy_is_never_a_second_backend() {
     test.0.daemons.kill("a1");
     test.admin("cache evict ~/mnt --all");
     test.shell("cmp expected/first mnt/first && cmp expected/second mnt/second");
+}
+
+/// The repairs had been given up while two old copies stood in, so the data counted as unreadable for another hour.
+#[test]
+fn original_disks_that_return_end_the_loss_that_old_copies_have_caused() {
+    if skip_reason().is_some() {
+        return;
+    }
+    let mut test = ThreeMachines::start();
+    test.shell("cp -a a1-disk1 ams-copy && cp -a a3-disk1 fra-copy");
+    test.store("second");
+    // Both agents stop first, so that neither copy is repaired from the other original.
+    test.0.daemons.stop("a1");
+    test.0.daemons.stop("a3");
+    test.take_over("ams/b1", "ams-copy");
+    test.take_over("fra/b3", "fra-copy");
+    test.0.qsfs.wait_status("the end of the repairs", |status| {
+        format!("{:?}", status.findings).contains("needs 2 shards")
+    });
+    test.0.daemons.stop("b1");
+    test.0.daemons.stop("b3");
+    test.take_over("ams/c1", "a1-disk1");
+    test.take_over("fra/c3", "a3-disk1");
+    test.0.qsfs.wait_status("the repair", |status| {
+        status.volumes[0].below_policy == 0 && status.resilver.pending_shards == 0
+    });
 }

@@ -8,7 +8,9 @@ use super::index::PieceIndex;
 use super::pieces::record_of;
 use super::remark::StateRemark;
 use crate::salvage::branches::Branches;
-use crate::salvage::chain::{MetaSpan, chain_to, is_left_behind, is_settled, predecessors};
+use crate::salvage::chain::{
+    MetaSpan, chain_to, follows_closely, is_left_behind, is_settled, predecessors,
+};
 use crate::salvage::meta_file::{self, FetchedMeta, UnusableMeta};
 use qsfs_disk::media::{DiskMedia, Media};
 use qsfs_fs::namespace::Namespace;
@@ -197,7 +199,9 @@ impl<'a> JournalSearch<'a> {
             spans.push(span);
             if span.first.is_none_or(|first| first == 1) {
                 spans.sort_unstable_by_key(name_of);
-                if is_settled(&spans, &span) {
+                let continues_it =
+                    |(id, epoch): &MetaName| *epoch < span.epoch && follows_closely(span.id, *id);
+                if is_settled(&spans, &span) && !names.iter().any(continues_it) {
                     break;
                 }
             }

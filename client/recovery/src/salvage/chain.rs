@@ -1,5 +1,6 @@
 //! Orders meta datafiles into the history of a volume, by their sequence numbers. It does no I/O.
 
+use crate::fsck::COUNTED_ID_MAX;
 use qsfs_zstor::id::{DatafileId, Epoch};
 use std::collections::BTreeMap;
 
@@ -15,6 +16,13 @@ pub(crate) struct MetaSpan {
 
 /// Maps the index of each span that can be replayed to the index of its predecessor, if the span needs one.
 pub(crate) type Links = BTreeMap<usize, Option<usize>>;
+
+/// Whether one writer has made both datafiles, at most some pushes apart. Another writer begins at a random id, unless
+/// it has an older version, whose ids are counted.
+pub(crate) fn follows_closely(earlier: DatafileId, later: DatafileId) -> bool {
+    const DISTANCE_MAX: u64 = 1 << 10;
+    earlier.0 > COUNTED_ID_MAX && earlier < later && later.0 - earlier.0 <= DISTANCE_MAX
+}
 
 /// Finds the predecessor of each span. The spans must be in the order of their ids.
 pub(crate) fn predecessors(spans: &[MetaSpan]) -> Links {
@@ -33,7 +41,10 @@ pub(crate) fn predecessors(spans: &[MetaSpan]) -> Links {
             .flatten()
             .chain(&checkpoints);
         let fits = |other: &MetaSpan| {
-            other.id < span.id && other.epoch <= span.epoch && other.last + 1 >= first
+            // If a writer gets a new epoch while it pushes, it restarts the unfinished uploads in that epoch, and
+            // commits the finished ones as they are. So the earlier of two journals may have the later epoch.
+            let is_earlier = other.epoch <= span.epoch || follows_closely(other.id, span.id);
+            other.id < span.id && is_earlier && other.last + 1 >= first
         };
         // Rank the checkpoint of a former writer lowest, because it may have operations that the new writer did not get
         // in the takeover. If that checkpoint was never committed, the journals before it are still there. Among such
@@ -42,6 +53,7 @@ pub(crate) fn predecessors(spans: &[MetaSpan]) -> Links {
         let rank = |other: &MetaSpan| {
             let is_certain = other.first.is_some() || other.epoch == span.epoch;
             (
+                other.epoch <= span.epoch,
                 is_certain,
                 is_certain || other.last + 1 == first,
                 other.epoch,
@@ -167,6 +179,22 @@ mod tests {
         );
         assert_eq!(chain(&[[3, 1, 0, 12], [4, 2, 10, 20]]), Some(vec![3, 4]));
         assert_eq!(chain(&[[1, 1, 1, 9], [6, 1, 21, 30]]), None);
+    }
+
+    /// The chain ended before the journal of the old epoch, so a recovery lost all later pushes.
+    #[test]
+    fn a_journal_that_was_uploaded_before_a_new_epoch_continues_one_that_was_uploaded_after_it() {
+        let id = 1 << 30;
+        let with_third = |third| {
+            chain(&[
+                [id, 1, 1, 9],
+                [id + 2, 5_000, 10, 20],
+                [third, 1, 21, 30],
+                [third + 2, 5_000, 31, 40],
+            ])
+        };
+        assert_eq!(with_third(id + 4), Some(vec![id, id + 2, id + 4, id + 6]));
+        assert_eq!(with_third(2 * id), None);
     }
 
     #[test]
