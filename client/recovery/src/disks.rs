@@ -89,10 +89,16 @@ pub enum DiskError {
     Scratch(#[from] ScratchError),
     /// The namespace cannot be built.
     #[error(transparent)]
-    Replay(#[from] MountError),
+    Replay(Box<MountError>),
     /// The namespace cannot be read.
     #[error(transparent)]
     Filesystem(#[from] FsError),
+}
+
+impl From<MountError> for DiskError {
+    fn from(error: MountError) -> Self {
+        Self::Replay(Box::new(error))
+    }
 }
 
 impl DiskError {

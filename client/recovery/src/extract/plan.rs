@@ -158,7 +158,7 @@ fn entries_after(
 fn for_each_entry(
     filesystem: &FileSystem,
     directory: Ino,
-    visit: &mut dyn FnMut(&[u8], Option<Attributes>) -> Result<(), DiskError>,
+    visit: &mut impl FnMut(&[u8], Option<Attributes>) -> Result<(), DiskError>,
 ) -> Result<(), DiskError> {
     let mut cookie = 0;
     loop {

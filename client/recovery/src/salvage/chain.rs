@@ -21,7 +21,7 @@ pub(crate) type Links = BTreeMap<usize, Option<usize>>;
 /// it has an older version, whose ids are counted.
 pub(crate) fn follows_closely(earlier: DatafileId, later: DatafileId) -> bool {
     const DISTANCE_MAX: u64 = 1 << 10;
-    earlier.0 > COUNTED_ID_MAX && earlier < later && later.0 - earlier.0 <= DISTANCE_MAX
+    earlier > COUNTED_ID_MAX && earlier < later && later.0 - earlier.0 <= DISTANCE_MAX
 }
 
 /// Finds the predecessor of each span. The spans must be in the order of their ids.

@@ -295,9 +295,7 @@ fn an_extraction_needs_no_root_and_follows_no_symlink() {
         command.args(disks.words(&format!("{extract} --to ~/guest/out")));
         run_within(command.uid(NOBODY).gid(NOBODY), Duration::from_secs(120))
     };
-    disks.shell(&format!(
-        "chmod -R a+rX dev && chmod 600 dev/agent-*/data/backend-*/pieces/*"
-    ));
+    disks.shell("chmod -R a+rX dev && chmod 600 dev/agent-*/data/backend-*/pieces/*");
     as_nobody().fails_naming(&["as root"]);
     disks.shell("chmod -R a+rX dev");
     assert_has(&as_nobody().ok().stdout, &["did not keep their owner"]);
