@@ -197,7 +197,13 @@ fn original_disks_that_return_end_the_loss_that_old_copies_have_caused() {
         return;
     }
     let mut test = ThreeMachines::start();
-    test.shell("cp -a a1-disk1 ams-copy && cp -a a3-disk1 fra-copy");
+    for (agent, copy) in [("a1", "ams-copy"), ("a3", "fra-copy")] {
+        test.0.daemons.stop(agent);
+        test.shell(&format!("cp -a {agent}-disk1 {copy}"));
+        test.0.daemons.serve("agent", agent, &[]);
+        test.wait_for_log(agent, "session with metad begins");
+    }
+    test.wait_for_backends(["a1 up", "a2 up", "a2 up", "a3 up"]);
     test.store("second");
     // Both agents stop first, so that neither copy is repaired from the other original.
     test.0.daemons.stop("a1");

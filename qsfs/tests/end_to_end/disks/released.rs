@@ -170,7 +170,7 @@ fn damaged_disks_give_all_that_is_left_and_name_the_rest() {
         .code_is(14);
     assert_has(
         &one.stdout,
-        &["MISSING", "loc2", "6 of the 8 disks", "at least 4"],
+        &["MISSING", "loc2", "6 of the 8 disks", "at least 3"],
     );
     assert_has(&one.stderr, &["too few"]);
     disks.shell("! test -e none");
@@ -217,7 +217,7 @@ fn changes_that_may_be_in_an_unseen_tail_are_mentioned() {
     let Some(disks) = ReleasedDisks::unpack(NEWEST) else {
         return;
     };
-    disks.shell("rm -r dev/agent-loc2-* dev/agent-*/data/backend-*/tails");
+    disks.shell("rm -r dev/agent-loc2-* dev/agent-loc1-*/data/backend-*/tails");
     let list = format!("extract {KIT} --from ~/dev --list");
     assert_has(&disks.run(&list).ok().stdout, &["may be on a missing disk"]);
     // A file cannot be listed, like a directory on a bad sector.
