@@ -103,7 +103,7 @@ page access 'part4 --kit photos.kit' 'part4 --kit combined.kit'
 backend_of_n3() { qsfs backend list --json | jq -r ".backends[] | select(.node == \"n3\") | .id" | sort -n | sed -n "$1p"; }
 export retired=0
 # `recover/` rebuilds a cluster from a former label, and `reinstall.rs` gives disks to new agents.
-page storage 'qsfs --local-admin heal away' : 'qsfs backend attach /mnt/a' : \
+page storage 'qsfs --local-admin heal away' : 'qsfs backend attach /mnt/a' ': ' \
   'qsfs agent join --token-file agent.token --name nas' ': ' '/disks/a=4TiB --backend /disks/b' '' \
   '--backend /disks/a=4TiB' '--backend disks/a=1GiB --data n3 --no-serve
    qsfs agent serve --data "$PWD/n3" & agent=$!; trap "kill $agent; wait" EXIT

@@ -2,6 +2,7 @@
 
 use super::MixedSoak;
 use super::checks::compare_state;
+use super::machine::MountMode;
 use crate::dev_cluster::shell;
 use anyhow::ensure;
 use rand::Rng as _;
@@ -16,6 +17,11 @@ impl MixedSoak {
     }
 
     pub(super) fn check_extraction(&mut self) -> anyhow::Result<()> {
+        // The last gateway has left the volume without a writer.
+        if !self.machines[self.writer].is_in_use() {
+            self.mount(self.writer, MountMode::Standby)?;
+            self.expect_writer(self.writer)?;
+        }
         // Every policy of this test survives the loss of a location, once its stripes are complete.
         self.sync();
         self.wait_status("full redundancy", |status| {
