@@ -140,8 +140,8 @@ fn main() -> Result<()> {
             "head -c 1000M /dev/urandom | split -b 4M",
         );
         extract(
-            "50,000 files of 4 KiB",
-            "head -c 200000K /dev/urandom | split -a 4 -b 4K",
+            "10,000 files of 4 KiB",
+            "head -c 40000K /dev/urandom | split -a 4 -b 4K",
         );
     }
     Ok(())

@@ -1,5 +1,5 @@
-//! `just bench-office [--tenth] [CHECK...]`: what the routine work and the checks cost with 30 million files and a
-//! million records. Every record has real shards, but of 3 kB instead of 64 MiB.
+//! `just bench-office [--tenth | --hundredth] [CHECK...]`: what the routine work and the checks cost with 30 million
+//! files and a million records. Every record has real shards, but of 3 kB instead of 64 MiB.
 //!
 //! The checks are `drill`, `extract`, `fsck` and `recover`. The first two handle every file, which takes long, so they
 //! run only if they are named. An extraction needs an inode and a block per file in the temporary directory.
@@ -152,7 +152,9 @@ fn store_backup(cluster: &mut ThreeLocations, what: &str, minutes: u32) -> Resul
 
 fn main() -> Result<()> {
     let named = |word| std::env::args().any(|argument| argument == word);
-    let divisor = if named("--tenth") { 10 } else { 1 };
+    let fractions = [("--tenth", 10), ("--hundredth", 100)];
+    let fraction = fractions.into_iter().find(|&(option, _)| named(option));
+    let divisor = fraction.map_or(1, |(_, divisor)| divisor);
     let (files, records) = (30_000_000 / divisor, 1_000_000 / divisor);
     let mut cluster = ThreeLocations::start(env!("CARGO_BIN_EXE_qsfs").as_ref());
     fill(&mut cluster, files, records)?;
@@ -184,7 +186,9 @@ fn main() -> Result<()> {
         let disks = disks.collect::<Vec<_>>().join(" ");
         let line = format!("extract --kit ~/files.kit {disks} --to ~/extracted");
         measure(&cluster, "`qsfs extract`", &line)?;
-        cluster.shell("rm -r extracted");
+        let found = cluster.shell("find extracted -type f | wc -l && rm -r extracted");
+        let found: u64 = found.trim().parse()?;
+        ensure!(found > files, "only {found} files were extracted");
     }
     let checks = ["drill", "extract", "fsck", "recover"];
     let is_wanted = |check| named(check) || !checks.into_iter().any(named);

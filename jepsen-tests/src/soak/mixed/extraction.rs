@@ -11,8 +11,7 @@ use rand::seq::SliceRandom as _;
 impl MixedSoak {
     /// Lists names, times and checksums of everything that the agents keep.
     fn describe_disks(&self) -> String {
-        let list =
-            "find agent-*/data -printf '%p %s %T@ %C@\\n' -type f -exec sha256sum {} + | sort";
+        let list = "find agent-* -printf '%p %s %T@ %C@\\n' -type f -exec sha256sum {} + | sort";
         shell(self.cluster().data(), list)
     }
 
@@ -37,13 +36,17 @@ impl MixedSoak {
         self.cluster().kill(&["loc1", "loc2", "loc3"]);
         let before = self.describe_disks();
 
-        let mut disks = self.cluster().backend_dirs();
+        // The directory of an agent also has the disks that events have attached and retired.
+        let agents = shell(self.cluster().data(), "ls -d agent-*");
         let lost = format!("agent-loc{}-", self.random.random_range(1..=3));
-        disks.retain(|(agent, _)| !agent.starts_with(&lost));
-        disks.shuffle(&mut self.random);
-        let from: String = disks
+        let mut agents: Vec<_> = agents
+            .lines()
+            .filter(|name| !name.starts_with(&lost))
+            .collect();
+        agents.shuffle(&mut self.random);
+        let from: String = agents
             .iter()
-            .map(|(_, dir)| format!(" --from {}", dir.display()))
+            .map(|name| format!(" --from ~/dev/{name}"))
             .collect();
         self.say(format_args!("  the files are extracted without {lost}*"));
         let line = format!(
