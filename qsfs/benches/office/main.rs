@@ -107,6 +107,11 @@ async fn store_datafiles(cluster: &ThreeLocations, backends: &Backends, tree: &T
 
 /// Fills the volume, and pushes until a checkpoint has all its files.
 fn fill(cluster: &mut ThreeLocations, files: u64, records: u64) -> Result<()> {
+    let root = std::fs::File::open(cluster.path("mnt"))?;
+    for _ in 0..Tree::operations_min(files) {
+        root.set_modified(std::time::SystemTime::now())?;
+    }
+    drop(root);
     cluster.run("umount ~/mnt").ok();
     let backends = Backends::of(cluster);
     let first = backends.volume.head.datafile.0 + 100;

@@ -13,6 +13,8 @@ const BATCH_BYTES: usize = 256 << 10;
 /// The format of the volume, and the version of every row.
 const VERSION: u8 = 1;
 const ROOT: u64 = 1;
+/// Lower cookies belong to `.` and `..`.
+const FIRST_COOKIE: u64 = 4;
 
 type Row = (Vec<u8>, Vec<u8>);
 
@@ -48,6 +50,16 @@ impl Tree {
         }
     }
 
+    /// The number of operations that the volume must have had, because a listing hides the cookies of later ones.
+    pub(crate) const fn operations_min(files: u64) -> u64 {
+        (FIRST_COOKIE + FILES_PER_DIRECTORY + files / FILES_PER_DIRECTORY).div_ceil(4)
+    }
+
+    fn cookie(&self, ino: u64) -> u64 {
+        let file = ino.checked_sub(self.first_file());
+        FIRST_COOKIE + file.map_or(ino, |file| file % FILES_PER_DIRECTORY)
+    }
+
     fn inode(&self, ino: u64) -> Row {
         let (parent, kind) = self.parent_and_kind(ino);
         let directories = self.first_file() - ROOT - 1;
@@ -73,10 +85,20 @@ impl Tree {
                 .map(|ino| (ino, self.parent_and_kind(ino)))
         };
         let cookies = named().map(move |(ino, (parent, kind))| {
-            row(b'c', parent, &ino.to_be_bytes(), &(ino, kind, name(ino)))
+            row(
+                b'c',
+                parent,
+                &self.cookie(ino).to_be_bytes(),
+                &(ino, kind, name(ino)),
+            )
         });
         let names = named().map(move |(ino, (parent, kind))| {
-            row(b'd', parent, name(ino).as_bytes(), &(ino, kind, ino))
+            row(
+                b'd',
+                parent,
+                name(ino).as_bytes(),
+                &(ino, kind, self.cookie(ino)),
+            )
         });
         let per_datafile = self.files_per_datafile();
         let extents = (0..self.files).map(move |file| {
