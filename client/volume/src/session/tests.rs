@@ -79,17 +79,18 @@ async fn any_m_shards_may_be_gone_corrupt_or_dead_and_are_reported() {
     let data = contents(1, 2_500_000);
     write(&session, "a", &data);
     sync(&session).await.unwrap();
-    session.evict_all();
     cluster.lose_shards(&[1]);
     cluster.rot_shard(2);
-    assert!(read(&session, "a").await.unwrap() == data);
     let is_reported = |shard, state| {
         let reports = &cluster.0.lock().metad.reports;
         reports
             .iter()
             .any(|report| report.shard == shard && report.state == state)
     };
+    // On a busy machine a backend may seem slow. A read then reconstructs its shard, and never sees the damage.
     until("both shards are reported", async || {
+        session.evict_all();
+        assert!(read(&session, "a").await.unwrap() == data);
         is_reported(1, ShardState::Missing) && is_reported(2, ShardState::Corrupt)
     })
     .await;
