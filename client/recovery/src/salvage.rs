@@ -13,7 +13,7 @@ pub(crate) mod meta_file;
 pub use history::{HistorySources, SalvagedHistory};
 
 use crate::plan::FoundStripes;
-use chain::{MetaSpan, chain_to, is_left_behind, predecessors};
+use chain::{MetaSpan, chain_to, heads, is_left_behind, predecessors};
 use meta_file::UnusableMeta;
 use qsfs_disk::media::{DiskMedia, Media};
 use qsfs_fs::namespace::{Namespace, NamespaceError};
@@ -26,7 +26,6 @@ use qsfs_volume::recover::replay::{MetaDatafile, load_checkpoint, visit};
 use qsfs_zstor::id::{DatafileId, Epoch, Stream};
 use qsfs_zstor::key::VolumeKey;
 use qsfs_zstor::record::EncodingRecord;
-use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
@@ -77,7 +76,7 @@ struct NewestState<'a> {
     /// The state, still without its records.
     state: Salvaged,
     records: Vec<&'a EncodingRecord>,
-    /// The epoch of its head.
+    /// The highest epoch in its chain.
     epoch: Epoch,
     /// The datafiles that its files and snapshots use.
     used: BTreeSet<DatafileId>,
@@ -237,16 +236,12 @@ impl<'a> Search<'a> {
         let spans = self.spans_from(known.recover_from).await?;
         let may_be_head = |id, epoch| id <= known.datafile || epoch >= oldest_writer;
         let links = predecessors(&spans);
-        let mut heads: Vec<_> = links
-            .keys()
-            .copied()
-            .filter(|at| may_be_head(spans[*at].id, spans[*at].epoch))
-            .collect();
-        heads.sort_by_key(|at| Reverse((spans[*at].epoch, spans[*at].id)));
+        let mut heads = heads(&spans, &links);
+        heads.retain(|&(at, epoch)| may_be_head(spans[at].id, epoch));
         let mut best = None;
         let mut incomplete = 0;
         let mut unusable = Vec::new();
-        for at in heads {
+        for (at, _) in heads {
             let id = spans[at].id;
             let found = match self.state_at(&chain_to(at, &spans, &links)).await {
                 Ok(found) => found,
@@ -405,7 +400,11 @@ impl<'a> Search<'a> {
         Ok(NewestState {
             state,
             records,
-            epoch: chain[chain.len() - 1].epoch,
+            epoch: chain
+                .iter()
+                .map(|span| span.epoch)
+                .max()
+                .unwrap_or_default(),
             used: uses.into_keys().collect(),
             chain: chain.to_vec(),
             has_files,

@@ -9,7 +9,7 @@ use super::pieces::record_of;
 use super::remark::StateRemark;
 use crate::salvage::branches::Branches;
 use crate::salvage::chain::{
-    MetaSpan, chain_to, follows_closely, is_left_behind, is_settled, predecessors,
+    MetaSpan, chain_to, follows_closely, heads, is_left_behind, is_settled, predecessors,
 };
 use crate::salvage::meta_file::{self, FetchedMeta, UnusableMeta};
 use qsfs_disk::media::{DiskMedia, Media};
@@ -208,9 +208,9 @@ impl<'a> JournalSearch<'a> {
         }
         spans.sort_unstable_by_key(name_of);
         let links = predecessors(&spans);
-        let head = links.keys().max_by_key(|at| age(name_of(&spans[**at])));
-        let spans = head.map_or_else(Vec::new, |head| chain_to(*head, &spans, &links));
-        let reached = spans.last().map(|head| age(name_of(head)));
+        let head = heads(&spans, &links).first().copied();
+        let reached = head.map(|(at, epoch)| age((spans[at].id, epoch)));
+        let spans = head.map_or_else(Vec::new, |(at, _)| chain_to(at, &spans, &links));
         let newer = &names[..names.partition_point(|name| Some(age(*name)) > reached)];
         let newer = newer.last().map(|next| StateRemark::NewerJournals {
             count: newer.len(),

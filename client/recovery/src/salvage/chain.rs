@@ -2,6 +2,7 @@
 
 use crate::fsck::COUNTED_ID_MAX;
 use qsfs_zstor::id::{DatafileId, Epoch};
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 /// The range of operations in a meta datafile, by their sequence numbers.
@@ -70,6 +71,19 @@ pub(crate) fn predecessors(spans: &[MetaSpan]) -> Links {
         }
     }
     links
+}
+
+/// Returns the spans that can be the head of a chain, from the newest to the oldest. Each comes with the epoch that its
+/// writer had reached, which is the highest one in its chain.
+pub(crate) fn heads(spans: &[MetaSpan], links: &Links) -> Vec<(usize, Epoch)> {
+    let mut epochs = BTreeMap::<usize, Epoch>::new();
+    for (&at, before) in links {
+        let inherited = before.map(|before| epochs[&before]).unwrap_or_default();
+        epochs.insert(at, spans[at].epoch.max(inherited));
+    }
+    let mut heads = Vec::from_iter(epochs);
+    heads.sort_by_key(|&(at, epoch)| Reverse((epoch, spans[at].id, spans[at].epoch)));
+    heads
 }
 
 /// The spans to replay for this head, in order.
@@ -195,6 +209,19 @@ mod tests {
         };
         assert_eq!(with_third(id + 4), Some(vec![id, id + 2, id + 4, id + 6]));
         assert_eq!(with_third(2 * id), None);
+    }
+
+    #[test]
+    fn the_last_journal_of_a_writer_is_the_head_even_if_it_has_the_older_epoch() {
+        let id = 1 << 30;
+        let newest = |third| {
+            let spans = [[id, 1, 1, 9], [id + 2, 5_000, 10, 20], [third, 1, 21, 30]];
+            let spans = spans.each_ref().map(span);
+            heads(&spans, &predecessors(&spans))[0]
+        };
+        assert_eq!(newest(id + 4), (2, Epoch(5_000)));
+        // This one is from another writer, whose work the restore has undone.
+        assert_eq!(newest(2 * id), (1, Epoch(5_000)));
     }
 
     #[test]
