@@ -1,6 +1,6 @@
 //! What the other crates of QSFS need from this one. It is not offered to other programs, and may change at any time.
 
-pub use crate::backends::hosted::is_vacant;
+pub use crate::backends::hosted::{BackendMarker, MARKER_FILE, PIECES_DIR, TAILS_DIR, is_vacant};
 pub use crate::backends::returning::is_free_backend;
 pub use crate::join::{PendingJoin, begin_join};
 pub use crate::options::is_remote_address;

@@ -50,11 +50,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-pub(super) const MARKER_FILE: &str = "qsfs-backend.toml";
+/// The file in the directory of a backend that identifies it.
+pub const MARKER_FILE: &str = "qsfs-backend.toml";
 /// What is left if the process is killed while it writes the first marker.
 const UNFINISHED_MARKER_FILE: &str = "qsfs-backend.toml.new";
-pub(super) const PIECES_DIR: &str = "pieces";
-const TAILS_DIR: &str = "tails";
+/// The directory of a backend that has the files of the storage engine.
+pub const PIECES_DIR: &str = "pieces";
+/// The directory of a backend that has the copies of tails.
+pub const TAILS_DIR: &str = "tails";
 /// Number of keys in one page of a scan.
 const SCAN_KEYS: usize = 1_000;
 /// First and longest pause between two attempts to reopen a backend whose disk failed.
@@ -78,11 +81,15 @@ const PROBE_FILE: &str = "qsfs-probe";
 /// Content of the marker file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(super) struct BackendMarker {
-    pub(super) cluster: ClusterId,
-    pub(super) location: LocationName,
-    pub(super) node: NodeName,
-    pub(super) namespace: String,
+pub struct BackendMarker {
+    /// The cluster that the backend belongs to.
+    pub cluster: ClusterId,
+    /// The location of its agent.
+    pub location: LocationName,
+    /// The name of its agent.
+    pub node: NodeName,
+    /// The namespace of its pieces, which is unique in the cluster.
+    pub namespace: String,
 }
 
 impl BackendMarker {

@@ -1,32 +1,19 @@
 //! Finds the directories of backends. A user may give such a directory, or the place where its disk is mounted.
 
 use anyhow::{Context as _, bail};
+use qsfs_agent::internal::{BackendMarker, MARKER_FILE, PIECES_DIR, TAILS_DIR};
 use qsfs_proto::api::Backend;
 use qsfs_recovery::internal::{BackendFiles, DiskError};
 use qsfs_zdb::internal::ReadOnlyNamespace;
-use qsfs_zstor::id::{ClusterId, LocationName, NodeName};
-use serde::Deserialize;
 use std::collections::VecDeque;
 use std::fs;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
-const MARKER_FILE: &str = "qsfs-backend.toml";
-const PIECES_DIR: &str = "pieces";
-const TAILS_DIR: &str = "tails";
 /// How far below a given directory backends are looked for.
 const DEPTH_MAX: usize = 4;
 /// The search ends after so many directories, because a disk may also hold millions of other files.
 const DIRECTORIES_MAX: usize = 10_000;
-
-/// What the marker file of a backend says.
-#[derive(Debug, Clone, Deserialize)]
-pub(crate) struct BackendMarker {
-    pub(crate) cluster: ClusterId,
-    pub(crate) location: LocationName,
-    pub(crate) node: NodeName,
-    pub(crate) namespace: String,
-}
 
 /// The directory of a hosted backend, or that of a namespace of `qsfs zdb serve`.
 #[derive(Debug, Clone)]
