@@ -1,6 +1,8 @@
 //! Disks that die, hang or stay full under a process that keeps running.
 
 use crate::harness::patient_cluster;
+use qsfs_disk::datafile::{Datafile, DatafileHeader};
+use qsfs_disk::media::{DiskMedia, Media};
 use qsfs_jepsen_tests::dev_cluster::shell;
 use qsfs_jepsen_tests::failover::ClientMachine;
 use qsfs_jepsen_tests::requirements::{has_programs, is_root_to};
@@ -10,6 +12,7 @@ use std::fs::{self, File};
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::Arc;
 use std::thread::{scope, sleep};
 use std::time::Duration;
 
@@ -22,13 +25,18 @@ struct Frozen<'a>(&'a LoopDisk);
 impl LoopDisk {
     /// Moves a directory, which need not exist, to a new disk that is mounted in its place.
     fn under(dir: &Path) -> Self {
+        Self::with_options(dir, "")
+    }
+
+    /// The same with options for `mkfs.ext4`.
+    fn with_options(dir: &Path, options: &str) -> Self {
         fs::create_dir_all(dir).unwrap();
         let name = dir.file_name().unwrap().to_string_lossy();
         shell(
             dir.parent().unwrap(),
             &format!(
-                "truncate -s 1G {name}.disk; mkfs.ext4 -q -m 0 -d {name} {name}.disk; mount -o loop {name}.disk {name}
-                 rm {name}.disk; rmdir {name}/lost+found; chmod 700 {name}"
+                "truncate -s 1G {name}.disk; mkfs.ext4 -q -m 0 {options} -d {name} {name}.disk
+                 mount -o loop {name}.disk {name}; rm {name}.disk; rmdir {name}/lost+found; chmod 700 {name}"
             ),
         );
         Self(dir.to_owned())
@@ -200,4 +208,25 @@ fn the_cluster_goes_on_without_a_leader_and_an_agent_whose_disks_hang() {
     cluster
         .binary()
         .wait_status("all metadata nodes", |status| status.quorum.healthy == 3);
+}
+
+/// Every segment of the Raft log lost its first entry on such a disk, as soon as the kernel's cache had dropped it.
+#[test]
+fn a_preallocated_file_keeps_its_first_frame_on_ext4_with_inline_data() {
+    if !is_root_to("mount a small disk") || !has_programs(&["mkfs.ext4"]) {
+        return;
+    }
+    let base = tempfile::tempdir().unwrap();
+    let disk = LoopDisk::with_options(&base.path().join("disk"), "-O inline_data");
+    let media: Arc<dyn Media> = Arc::new(DiskMedia);
+    let header = DatafileHeader {
+        purpose: *b"TEST",
+        id: 1,
+    };
+    let mut file = Datafile::create(&media, &disk.0.join("log"), header).unwrap();
+    file.preallocate(16 << 20).unwrap();
+    let offset = file.append(1, &[&[7; 10_000]]).unwrap();
+    file.sync().unwrap();
+    shell(&disk.0, "dd if=log iflag=nocache count=0 status=none");
+    assert_eq!(file.read(offset).unwrap().payload[..], [7; 10_000]);
 }

@@ -471,7 +471,7 @@ impl Datafile {
     }
 
     /// Reserve disk space by extending the file with zeros up to this length. An error leaves the
-    /// file usable.
+    /// file usable, unless it is that of a sync.
     pub fn preallocate(&mut self, bytes: u64) -> Result<(), DatafileError> {
         if bytes > self.allocated {
             self.shared
@@ -479,6 +479,9 @@ impl Datafile {
                 .allocate(self.allocated, bytes - self.allocated)
                 .map_err(|source| self.shared.io("preallocate", source))?;
             self.allocated = bytes;
+            // On ext4 with `inline_data`, the allocation moves a short file out of its inode. Without a sync in
+            // between, Linux then loses the next writes to the first block, even if they are synced.
+            self.shared.sync_allocation()?;
         }
         Ok(())
     }

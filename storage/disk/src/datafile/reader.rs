@@ -119,6 +119,15 @@ impl SharedFile {
         })
     }
 
+    /// Syncs the file even if nothing was appended.
+    pub(super) fn sync_allocation(&self) -> Result<(), DatafileError> {
+        let _syncing = self.syncing.lock();
+        self.file.sync_data().map_err(|source| {
+            self.stop();
+            self.io("sync", source)
+        })
+    }
+
     pub(super) fn stop(&self) {
         self.stopped.store(true, Ordering::Release);
     }
