@@ -6,9 +6,12 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::ops::RangeBounds;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
 
 const CACHE_BYTES: u64 = 16 << 20;
 const MEMTABLE_BYTES: u64 = 8 << 20;
+/// What a row takes in a memtable, apart from its key and its value.
+const ROW_BYTES: usize = 100;
 /// The least that fjall accepts.
 const JOURNAL_BYTES_MAX: u64 = 64 << 20;
 const OPEN_FILES_MAX: usize = 64;
@@ -25,6 +28,8 @@ pub struct ScratchError {
 pub(crate) struct ScratchTable {
     rows: Keyspace,
     dir: PathBuf,
+    /// What the rows that were inserted so far would take in memory.
+    inserted_bytes: AtomicU64,
     _database: Database,
 }
 
@@ -43,7 +48,8 @@ impl ScratchTable {
                 // Whole filters and indexes of a large table would not fit into the cache.
                 let after_first_level = PartitioningPolicy::new([false, true]);
                 KeyspaceCreateOptions::default()
-                    .max_memtable_size(MEMTABLE_BYTES)
+                    // `insert` ends the memtables.
+                    .max_memtable_size(u64::MAX)
                     .manual_journal_persist(true)
                     .filter_block_partitioning_policy(after_first_level.clone())
                     .index_block_partitioning_policy(after_first_level)
@@ -51,6 +57,7 @@ impl ScratchTable {
             Ok(Self {
                 rows,
                 dir: dir.to_owned(),
+                inserted_bytes: AtomicU64::new(0),
                 _database: database,
             })
         };
@@ -59,8 +66,17 @@ impl ScratchTable {
 
     pub(crate) fn insert(&self, key: &[u8], value: &impl Serialize) -> Result<(), ScratchError> {
         let value = postcard::to_stdvec(value).expect("plain data always encodes");
+        let bytes = (key.len() + value.len() + ROW_BYTES) as u64;
         let inserted = self.rows.insert(key, value);
-        inserted.map_err(|error| failed(&self.dir, error))
+        inserted.map_err(|error| failed(&self.dir, error))?;
+        // fjall would leave this to its thread, and ask it again with each row. The memtable then grows without limit
+        // during a compaction, and the requests can fill the queue of that thread so that it blocks for ever.
+        let before = self.inserted_bytes.fetch_add(bytes, Ordering::Relaxed);
+        if before / MEMTABLE_BYTES != (before + bytes) / MEMTABLE_BYTES {
+            let rotated = self.rows.rotate_memtable();
+            rotated.map_err(|error| failed(&self.dir, error))?;
+        }
+        Ok(())
     }
 
     pub(crate) fn get<T: DeserializeOwned>(&self, key: &[u8]) -> Result<Option<T>, ScratchError> {
