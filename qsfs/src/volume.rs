@@ -414,7 +414,7 @@ async fn set(
         && arguments.storage_limit.is_none()
         && arguments.kit_recovers_cluster.is_none();
     if change.policy.is_some() || change.survive.is_some() {
-        set_policy(connection, &volume, change).await?;
+        set_policy(connection, &volume, change, arguments.storage_limit).await?;
         if !change.apply {
             return Ok(());
         }
@@ -444,10 +444,12 @@ async fn set_policy(
     connection: &ClusterConnection,
     volume: &Volume,
     change: &PolicyChange,
+    new_storage_limit: Option<u64>,
 ) -> anyhow::Result<()> {
     let old = volume.policy;
     let policy = policy::choose_and_warn(connection, change.policy, change.survive, notice).await?;
     policy::check_space(connection, volume, policy).await?;
+    policy::check_storage_limit(connection, volume, policy, new_storage_limit).await?;
     let mut plan = format!(
         "change volume {}\nfrom {}\nto   {}",
         volume.name,

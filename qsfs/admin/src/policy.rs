@@ -2,7 +2,7 @@
 
 mod space;
 
-pub use space::check_space;
+pub use space::{check_space, check_storage_limit};
 
 use crate::CommandError;
 use crate::connection::ClusterConnection;

@@ -57,6 +57,18 @@ fn fill(cluster: &DevCluster) {
 }
 
 #[test]
+fn a_policy_that_exceeds_the_limit_is_refused() {
+    let Some(cluster) = start() else { return };
+    shell(cluster.mount(), "head -c 20M /dev/urandom > large");
+    cluster.sync();
+    let refused = cluster.run("volume set dev --policy 1+2 --apply");
+    refused.fails_naming(&["does not fit", "--storage-limit"]);
+    cluster
+        .run("volume set dev --policy 1+2 --storage-limit 128MiB --apply")
+        .ok();
+}
+
+#[test]
 fn the_owner_of_a_full_volume_reads_deletes_and_gets_space_back() {
     let Some(cluster) = start() else { return };
     for limit in ["64MiB", "32MiB"] {

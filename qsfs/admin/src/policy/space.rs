@@ -9,7 +9,7 @@ use qsfs_proto::api::Volume;
 use qsfs_volume::space_check::reserve_bytes;
 use qsfs_zstor::id::{BackendId, DatafileId};
 use qsfs_zstor::placement::{Candidate, capacity_per_shard};
-use qsfs_zstor::policy::Policy;
+use qsfs_zstor::policy::{Geometry, Policy};
 use std::collections::BTreeMap;
 
 /// The number of records that are listed in one request.
@@ -68,6 +68,66 @@ pub async fn check_space(
          backends, remove files or snapshots, or choose a policy with less parity",
         volume.name,
         units::bytes(needed),
+        units::bytes(usable),
+    );
+    Err(CommandError::new(ErrorKind::PolicyUnmet, text).into())
+}
+
+/// Fails if the shards of the volume would not fit into its storage limit with this policy. `new_limit_bytes` is a
+/// limit that is set together with the policy, or 0 if the limit is removed.
+#[doc(hidden)]
+pub async fn check_storage_limit(
+    connection: &ClusterConnection,
+    volume: &Volume,
+    policy: Policy,
+    new_limit_bytes: Option<u64>,
+) -> anyhow::Result<()> {
+    let storage = connection
+        .client()
+        .storage_limits(Some(volume.id))
+        .await?
+        .pop();
+    let (old, new) = (volume.policy.geometry, policy.geometry);
+    let with_parity = |bytes: u64, geometry: Geometry| {
+        bytes.saturating_mul(geometry.total() as u64) / geometry.data() as u64
+    };
+    let limit_bytes = new_limit_bytes
+        .or(storage.map(|storage| storage.limit_bytes))
+        .unwrap_or(0);
+    // Even a full volume may change to a policy with less parity.
+    if limit_bytes == 0 || new.total() * old.data() <= old.total() * new.data() {
+        return Ok(());
+    }
+    let volumes = connection.client().status().await?.volumes;
+    let status = volumes
+        .iter()
+        .find(|status| status.name == volume.name.as_str());
+    let more_bytes = status.map_or(0, |status| {
+        status.at_risk_bytes
+            + status
+                .retention
+                .as_ref()
+                .map_or(0, |retention| retention.held_bytes)
+    });
+    let needed = with_parity(
+        stored_data(connection, volume).await?.object_bytes + more_bytes,
+        new,
+    );
+    // Tails get at most a sixteenth, and the mount keeps a reserve for the pushes that delete files.
+    let for_shards = match storage.filter(|_| new_limit_bytes.is_none()) {
+        Some(storage) => storage.piece_bytes_max,
+        None => limit_bytes - limit_bytes / 16,
+    };
+    let usable = for_shards.saturating_sub(with_parity(reserve_bytes(for_shards), new));
+    if needed <= usable {
+        return Ok(());
+    }
+    let text = format!(
+        "policy {policy} does not fit: volume {} would store {} with it, and its storage limit of {} leaves {} for \
+         that. Raise the limit with --storage-limit, remove files or snapshots, or choose a policy with less parity",
+        volume.name,
+        units::bytes(needed),
+        units::bytes(limit_bytes),
         units::bytes(usable),
     );
     Err(CommandError::new(ErrorKind::PolicyUnmet, text).into())
