@@ -173,7 +173,7 @@ impl Caller {
         Self {
             uid: nix::unistd::geteuid().as_raw(),
             gid: nix::unistd::getegid().as_raw(),
-            now: Time::now(),
+            now: Time::for_files(),
         }
     }
 }
@@ -339,6 +339,24 @@ impl FileSystem {
     fn attributes(&self, ino: Ino) -> Result<Option<Attributes>, FsError> {
         let found = self.namespace.attributes(ino)?;
         Ok(self.retained(ino).map(|file| file.attributes()).or(found))
+    }
+
+    /// Keeps the last attributes of an inode that a program here has removed through the leading mount, until
+    /// [`Self::forget`].
+    #[doc(hidden)]
+    pub fn note_removed(&self, last: &Attributes, caller: Caller) {
+        self.removed.note(last, caller);
+    }
+
+    /// Changes the attributes of an inode that exists only in the memory of this mount, if this is such an inode.
+    #[doc(hidden)]
+    pub fn change_removed(
+        &self,
+        ino: Ino,
+        change: &AttributeChange,
+        caller: Caller,
+    ) -> Option<Attributes> {
+        self.removed.change(ino, change, caller)
     }
 
     /// Notes that the kernel no longer uses this inode, so that the attributes of a removed inode can be dropped.

@@ -3,4 +3,4 @@
 pub use crate::filesystem::objects::{OBJECT_XATTR, SETTER_XATTR, UMASK_XATTR};
 pub use crate::namespace::feed::{FeedPosition, KnownPaths, PathEvent, PositionError};
 pub use crate::namespace::fragments::Fragment;
-pub use crate::namespace::owners::{OwnedTree, Owners, QUEUE_SLOT};
+pub use crate::namespace::owners::{OwnedTree, Owners, QUEUE_END_SLOT, QUEUE_SLOT, QueueState};

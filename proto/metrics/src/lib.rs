@@ -56,6 +56,13 @@ static S3_RESPONSES: LazyLock<IntCounterVec> = LazyLock::new(|| {
         &["status"],
     )
 });
+static S3_EXPIRED: LazyLock<IntCounterVec> = LazyLock::new(|| {
+    counter(
+        "qsfs_s3_expired_total",
+        "Objects and unfinished uploads that an S3 gateway has removed because of their age.",
+        &["kind"],
+    )
+});
 
 fn register<C: Collector + Clone + 'static>(metric: prometheus::Result<C>) -> C {
     let metric = metric.expect("names and labels are valid");
@@ -94,6 +101,11 @@ pub fn disk_errors(direction: &str, count: u64) {
 /// Counts answers of an S3 gateway. Counting none exports the counter, so that an alert sees its first increase.
 pub fn s3_responses(status: &str, count: u64) {
     S3_RESPONSES.with_label_values(&[status]).inc_by(count);
+}
+
+/// Counts what an S3 gateway has removed because of its age. Counting none exports the counter.
+pub fn s3_expired(kind: &str, count: u64) {
+    S3_EXPIRED.with_label_values(&[kind]).inc_by(count);
 }
 
 /// Sets several gauges, so that a scrape sees all changes or none.

@@ -22,6 +22,10 @@ impl FileSystem {
         if ino.snapshot() != 0 || !is_due || file.flags & (APPEND | IMMUTABLE) != 0 {
             return Ok(false);
         }
+        // A change would take the tree from an owner that is away, and strand its queue.
+        if self.namespace.owners().of(ino).is_some() {
+            return Ok(false);
+        }
         let mut noted = true;
         // The time of an operation becomes the file's ctime. A read must not change the ctime, so pass the current
         // ctime as the time.

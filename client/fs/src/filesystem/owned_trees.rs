@@ -8,8 +8,8 @@ use crate::namespace::{
 use std::cell::Cell;
 use std::collections::BTreeSet;
 
-/// The inode numbers that the owner of a new directory gets at first.
-const FIRST_INODES: u32 = 4096;
+/// The inode numbers that the owner of a new directory gets at first. They are few, because unused ones are lost.
+const FIRST_INODES: u32 = 15;
 
 thread_local! {
     /// The mount that is to own the inode that this thread creates. See [`super::sharing::CALL`].
@@ -41,11 +41,12 @@ fn touched(plan: &PlanContext<'_, '_>, action: &Action) -> Result<Vec<Ino>, FsEr
         | Action::SetXattr { ino, .. }
         | Action::RemoveXattr { ino, .. }
         | Action::SetFlags { ino, .. }
-        | Action::Reap { ino }
         | Action::Share { to: ino, .. }
         | Action::SetQuota { directory: ino, .. } => vec![*ino],
-        // The caller looks at a restore itself. The others change nothing that a queued operation relies on.
+        // The caller looks at a restore itself. The others change nothing that a queued operation relies on. That
+        // includes the removal of a file without a name, which follows `QueueState`.
         Action::BeginRestore { .. }
+        | Action::Reap { .. }
         | Action::ContinueRestore
         | Action::RestartRestore
         | Action::Released { .. }
@@ -182,6 +183,29 @@ impl FileSystem {
         self.namespace.execute(
             time,
             |_| self.writable().map(|()| group),
+            |record| self.store.append_journal(record).map_err(FsError::from),
+        )
+    }
+
+    /// Frees the bytes of a file that the owner of its tree has removed or emptied, ahead of the owner's queue.
+    #[doc(hidden)]
+    pub fn free_queued(&self, tree: OwnedTree, ino: Ino, now: Time) -> Result<(), FsError> {
+        let emptying = Action::SetAttr {
+            ino,
+            mode: None,
+            uid: None,
+            gid: None,
+            size: Some(0),
+            atime: None,
+            mtime: None,
+            clear_privileges: false,
+        };
+        self.namespace.execute(
+            now,
+            |_| match self.namespace.owners().of(ino) == Some(tree) {
+                true => self.writable().map(|()| emptying),
+                false => Err(FsError::Stale),
+            },
             |record| self.store.append_journal(record).map_err(FsError::from),
         )
     }

@@ -217,7 +217,7 @@ impl FileSystem {
         }
         for orphan in self.namespace.orphans()? {
             // An open `O_TMPFILE` file must stay linkable. Its last close removes it.
-            if !self.open_files.is_unnamed(orphan) {
+            if !self.open_files.is_unnamed(orphan) && !self.namespace.may_be_queued(orphan)? {
                 self.reap(orphan, now)?;
             }
         }

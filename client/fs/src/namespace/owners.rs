@@ -14,9 +14,12 @@ use std::sync::Arc;
 
 /// The slot in whose result the journal counts how far the queue of a mount has been carried out.
 pub const QUEUE_SLOT: u8 = u8::MAX;
-/// A mount that has this many ranges of inode numbers gets no further tree.
-const MOUNT_RANGES_MAX: usize = 128;
-/// The same for all mounts together, including dead mounts whose trees nobody has touched.
+/// The slot in which a mount notes how long its queue was when it last sent a part of it.
+pub const QUEUE_END_SLOT: u8 = u8::MAX - 1;
+/// A mount that has this many trees gets no further one.
+const MOUNT_TREES_MAX: usize = 128;
+/// No mount gets a tree while there are this many ranges of inode numbers, including those of dead mounts whose trees
+/// nobody has touched.
 const RANGES_MAX: usize = 4096;
 
 /// A tree with its owner.
@@ -26,6 +29,17 @@ pub struct OwnedTree {
     pub root: Ino,
     /// The mount that alone may change the tree.
     pub mount: MountId,
+}
+
+/// What the journal says about the queue of a mount.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum QueueState {
+    /// The mount has sent nothing, or it has version 0.8.0, which does not tell.
+    Unknown,
+    /// The volume has all that the queue had when the mount last sent a part of it.
+    Sent,
+    /// The queue has more, so files in the trees of the mount may be incomplete.
+    Unsent,
 }
 
 /// The ranges of inode numbers that belong to trees, in rising order.
@@ -60,8 +74,8 @@ impl Owners {
     }
 
     pub(crate) fn has_room_for(&self, mount: MountId) -> bool {
-        let own = self.0.iter().filter(|(_, tree)| tree.mount == mount);
-        self.0.len() < RANGES_MAX && own.count() < MOUNT_RANGES_MAX
+        let own = self.trees().filter(|tree| tree.mount == mount);
+        self.0.len() < RANGES_MAX && own.count() < MOUNT_TREES_MAX
     }
 }
 
@@ -113,13 +127,36 @@ impl Namespace {
     /// Returns the position of the last operation from the queue of this mount.
     #[doc(hidden)]
     pub fn queue_progress(&self, mount: MountId) -> Result<u64, NamespaceError> {
-        let (slot, number) = (QUEUE_SLOT, 0);
-        let last = self.last_result(CallId {
+        Ok(self.position_in(mount, QUEUE_SLOT)?.unwrap_or(0))
+    }
+
+    /// Returns whether the queue of this mount is known to have more than the volume.
+    #[doc(hidden)]
+    pub fn queue_state(&self, mount: MountId) -> Result<QueueState, NamespaceError> {
+        Ok(match self.position_in(mount, QUEUE_END_SLOT)? {
+            None => QueueState::Unknown,
+            Some(end) if end > self.queue_progress(mount)? => QueueState::Unsent,
+            Some(_) => QueueState::Sent,
+        })
+    }
+
+    /// Whether a queue may still need this file without a name, because the file is in a tree whose owner has not sent
+    /// everything. The queue may then give it a name, as for a file of `O_TMPFILE`.
+    #[doc(hidden)]
+    pub fn may_be_queued(&self, ino: Ino) -> Result<bool, NamespaceError> {
+        match self.owners().of(ino) {
+            Some(tree) => Ok(self.queue_state(tree.mount)? != QueueState::Sent),
+            None => Ok(false),
+        }
+    }
+
+    fn position_in(&self, mount: MountId, slot: u8) -> Result<Option<u64>, NamespaceError> {
+        let call = CallId {
             mount,
             slot,
-            number,
-        })?;
-        Ok(last.map_or(0, |(position, _)| position))
+            number: 0,
+        };
+        Ok(self.last_result(call)?.map(|(position, _)| position))
     }
 
     /// Whether the format of the volume already shuts out the programs that know nothing of owners.
