@@ -3,8 +3,8 @@
 //! `QSFS_SHARED_SEEDS=FIRST..END` replaces the usual seeds, and `RUST_LOG=info` shows what the mounts log.
 
 use qsfs_jepsen_tests::shared::{
-    SharedRule, SharedRun, SimulatedMountFault, simulate_mounts, simulate_recalls,
-    simulate_write_behind,
+    SharedRule, SharedRun, SimulatedMountFault, simulate_full_volume, simulate_mounts,
+    simulate_recalls, simulate_write_behind,
 };
 use qsfs_shared::SeededBug;
 use std::ops::Range;
@@ -106,12 +106,65 @@ fn a_stale_open_is_caught() {
 
 #[test]
 fn a_queue_that_is_overtaken_skipped_or_repeated_is_caught() {
-    let faults = [SimulatedMountFault::LoseReplies; 2];
-    for bug in [
-        SeededBug::OvertakesQueue,
-        SeededBug::SyncsEarly,
-        SeededBug::RepeatsQueue,
-    ] {
-        assert_caught(bug, &faults, SharedRule::Prefix);
+    // Readers wait for a living owner, so only its death shows what the volume really had.
+    for bug in [SeededBug::OvertakesQueue, SeededBug::SyncsEarly] {
+        assert_caught(
+            bug,
+            &[SimulatedMountFault::KillOther; 4],
+            SharedRule::Prefix,
+        );
     }
+    for bug in [SeededBug::RepeatsQueue, SeededBug::ReadsPrefix] {
+        assert_caught(
+            bug,
+            &[SimulatedMountFault::LoseReplies; 2],
+            SharedRule::Prefix,
+        );
+    }
+}
+
+#[test]
+fn a_full_volume_loses_no_moved_file_and_can_be_emptied() {
+    assert_sound(simulate_full_volume);
+}
+
+/// Fails unless some run with this bug has a violation with this text.
+fn assert_caught_as(bug: SeededBug, simulate: impl Fn(u64) -> SharedRun, text: &str) {
+    SeededBug::seed(Some(bug));
+    let has_text = |run: SharedRun| {
+        run.violations
+            .iter()
+            .any(|found| found.details.contains(text))
+    };
+    let caught = SEEDS_FOR_BUG
+        .into_iter()
+        .find(|seed| has_text(simulate(*seed)));
+    SeededBug::seed(None);
+    let seed = caught.unwrap_or_else(|| panic!("{bug:?} is caught in no run"));
+    println!("{bug:?} is caught with seed {seed}");
+}
+
+#[test]
+fn a_volume_that_stays_full_or_loses_a_moved_file_is_caught() {
+    assert_caught_as(SeededBug::StaysBlocked, simulate_full_volume, "rm -r");
+    assert_caught_as(
+        SeededBug::RemovesSources,
+        simulate_full_volume,
+        "neither directory",
+    );
+}
+
+#[test]
+fn a_change_or_a_confirmation_behind_stranded_work_is_caught() {
+    let simulate = |seed| simulate_recalls(Duration::ZERO, seed);
+    assert_caught_as(
+        SeededBug::FollowsStranded,
+        simulate,
+        "the work before it is stranded",
+    );
+    assert_caught_as(
+        SeededBug::ConfirmsStranded,
+        simulate,
+        "confirmed stranded work",
+    );
 }

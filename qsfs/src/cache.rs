@@ -4,6 +4,7 @@ mod export;
 pub(crate) mod fenced_data;
 pub(crate) mod pins;
 mod stranded;
+mod write_behind;
 
 use crate::output::{print, print_json};
 use crate::units;
@@ -12,7 +13,7 @@ use clap::Subcommand;
 use qsfs_admin::status_text::{shared, tail};
 use qsfs_volume::cache::ReadCacheStatus;
 use qsfs_volume::control::{Client, Evicted, PinList, Report, requests};
-use qsfs_volume::internal::stranded_trees;
+use qsfs_volume::internal::{queue_bytes, stranded_trees};
 use qsfs_volume::store::layout::StateDir;
 use serde_json::json;
 use std::path::{Path, PathBuf};
@@ -74,6 +75,14 @@ pub(crate) async fn run(command: &CacheCommand, cluster: Option<&Path>) -> anyho
             if !state_dir.is_dir() {
                 bail!("{} is not a state directory", state_dir.display());
             }
+            let client = Client::new(StateDir::new(state_dir).control_socket());
+            let is_mounted = client.call(requests::Report).await.is_ok();
+            if !*json && !is_mounted {
+                print(
+                    &write_behind::describe_left_queue(&StateDir::new(state_dir))
+                        .unwrap_or_default(),
+                )?;
+            }
             status(None, None, state_dir, *json)
         }
         CacheCommand::Status { dir, json, .. } => {
@@ -117,6 +126,7 @@ fn status(
             cache["pinned"] = json!(pinned);
         }
         cache["kept_aside"] = serde_json::to_value(&kept)?;
+        cache["queue_bytes"] = json!(queue_bytes(&StateDir::new(state_dir)).unwrap_or(0));
         cache["stranded_trees"] = json!(
             stranded_trees(&StateDir::new(state_dir))
                 .iter()
@@ -134,16 +144,23 @@ fn status(
 
 fn describe(report: &Report) -> String {
     let cache = &report.cache;
+    let queue_bytes = queue_bytes(&StateDir::new(&report.state_dir));
     let mut text = format!(
         "on the local disk: {} of at most {}\n  not pushed yet: {}\n  copies of pushed data, which can be evicted: \
          {}\n  read cache: {}\n  names and directories: {}\n",
-        units::bytes(cache.local_bytes + cache.read_cache.bytes),
+        units::bytes(cache.local_bytes + cache.read_cache.bytes + queue_bytes.unwrap_or(0)),
         units::bytes(cache.limit_bytes),
         units::bytes(cache.uncommitted_bytes),
         units::bytes(cache.evictable_bytes),
         units::bytes(cache.read_cache.bytes),
         units::bytes(cache.meta_bytes)
     );
+    if let Some(bytes) = queue_bytes {
+        text.push_str(&format!(
+            "  queue of --write-behind, sent or not: {}\n",
+            units::bytes(bytes)
+        ));
+    }
     text.push_str(&describe_reads(&cache.read_cache));
     text.push_str(&crate::limit::describe(report));
     if let Some(sent) = &report.tail {

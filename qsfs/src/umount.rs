@@ -125,6 +125,9 @@ pub(crate) fn detach(root: &Path) -> anyhow::Result<()> {
 
 /// Adds to an error how much data is not pushed, and where that data is.
 async fn unpushed_error(client: &Client, error: ControlError) -> anyhow::Error {
+    if matches!(&error, ControlError::Refused { code, .. } if code == control::STRANDED) {
+        return error.into();
+    }
     let kind = error.kind();
     let mut text = format!("not everything could be pushed: {error}");
     if let Ok(report) = client.call(requests::Report).await {

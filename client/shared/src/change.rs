@@ -135,6 +135,29 @@ impl Change {
         }
     }
 
+    /// Whether this change only takes something away, and so must be possible on a full volume.
+    pub(crate) const fn is_removal(&self) -> bool {
+        match self {
+            Self::SetAttr { change, .. } => change.size.is_some(),
+            Self::Unlink { .. } | Self::Rmdir { .. } | Self::RemovePath(_) => true,
+            _ => false,
+        }
+    }
+
+    /// Returns the directory and the name of what this change removes or replaces.
+    pub(crate) fn removed_name(&self) -> Option<(Ino, &[u8])> {
+        match self {
+            Self::Unlink { parent, name }
+            | Self::Rmdir { parent, name }
+            | Self::Rename {
+                to: (parent, name),
+                mode: RenameMode::Replace,
+                ..
+            } => Some((*parent, name)),
+            _ => None,
+        }
+    }
+
     /// Returns the files whose buffered writes must reach the leader before this change, apart from those that get a
     /// name.
     pub(crate) fn files(&self) -> Vec<Ino> {

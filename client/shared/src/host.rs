@@ -85,6 +85,8 @@ pub struct QueueLimits {
     pub at_risk: AtRiskLimit,
     /// The space that the local disk can still give.
     pub disk_bytes: u64,
+    /// The part of the cache limit that the queue may take, including what it keeps of sent data.
+    pub cache_bytes: u64,
 }
 
 /// How much data may wait to be sent.
@@ -183,6 +185,11 @@ pub trait SharedHost: Send + Sync + 'static {
         QueueLimits {
             at_risk: AtRiskLimit::Bytes(u64::MAX),
             disk_bytes: u64::MAX,
+            cache_bytes: u64::MAX,
         }
     }
+
+    /// Notes how much of the local disk that queue takes, so that the cache makes room for it.
+    #[doc(hidden)]
+    fn note_queue_bytes(&self, _bytes: u64) {}
 }

@@ -2,7 +2,8 @@
 
 pub use crate::host::{AccessRules, AtRiskLimit, QueueLimits, QueuePlace};
 pub use crate::mount::{
-    Processes, STRANDED_PREFIX, SavedHandle, Subject, SuspendedMount, on_behalf_of,
+    ExportedQueue, INCOMPLETE_SUFFIX, Processes, SavedHandle, Subject, SuspendedMount,
+    export_queue, note_tree_exported, on_behalf_of, stranded_trees,
 };
 pub use crate::space::{DISK_PATIENCE, space_patience};
 pub use crate::volume_calls::{Pending, VolumeCalls};

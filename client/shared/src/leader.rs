@@ -8,6 +8,7 @@ mod lock_queue;
 mod members;
 mod orphans;
 mod owned_trees;
+mod questions;
 mod serving;
 mod settlement;
 mod workload;
@@ -22,6 +23,7 @@ use qsfs_fs::filesystem::{FileSystem, FsError};
 use qsfs_fs::namespace::{Ino, MountId};
 use qsfs_types::api::LockWait;
 use qsfs_zstor::id::Epoch;
+use questions::Questions;
 use settlement::Settlement;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -81,6 +83,7 @@ struct MemberLink {
     outbox: mpsc::UnboundedSender<ToMount>,
     /// The data that the mount has uploaded and not dropped yet, by the number of its request.
     staged: Mutex<HashMap<u64, StagedData>>,
+    questions: Questions,
     closed: CancellationToken,
 }
 

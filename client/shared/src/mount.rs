@@ -1,6 +1,7 @@
 //! One shared mount: answers the calls of its programs from its replica, and sends their changes to the leader.
 
 mod calls;
+mod catching_up;
 mod contact;
 mod files;
 mod link;
@@ -23,7 +24,9 @@ pub use files::{FileHandle, SavedHandle};
 pub use programs::{Processes, on_behalf_of};
 pub use replica::Subject;
 pub use suspension::SuspendedMount;
-pub use write_behind::STRANDED_PREFIX;
+pub use write_behind::{
+    ExportedQueue, INCOMPLETE_SUFFIX, export_queue, note_tree_exported, stranded_trees,
+};
 pub use writes::{WRITE_BYTES_MAX, WriteMode};
 
 use crate::error::SharedError;
@@ -340,19 +343,24 @@ impl SharedMount {
         self.state.lock().leader.is_some()
     }
 
+    /// Returns why all calls wait or fail, and not only those in some tree.
+    #[doc(hidden)]
+    pub fn link_problem(&self) -> Option<String> {
+        let (state, now) = (self.state.lock(), self.host.now());
+        (state.contact.problem(now)).or_else(|| state.replica.stall(now))
+    }
+
     /// Returns what `qsfs status` shows of this mount.
     pub fn report(&self) -> SharedReport {
-        let state = self.state.lock();
-        let now = self.host.now();
-        let problem = state
-            .contact
-            .problem(now)
-            .or_else(|| state.replica.stall(now))
+        let problem = self
+            .link_problem()
             .or_else(|| self.write_behind.problem())
             .or_else(|| self.recall_waits.problem());
+        let state = self.state.lock();
         let round_trip = state.contact.round_trip;
         let leader = state.leader.clone();
         drop(state);
+        let problem = problem.or_else(|| leader.as_ref().and_then(|_| self.gone_owner_problem()));
         SharedReport {
             leads: leader.is_some(),
             problem: problem.unwrap_or_default(),

@@ -1,6 +1,7 @@
 //! The messages between a mount and the leader. A change of their encoding needs a new `LINK_VERSION`. A new
 //! request does not, if its sender copes with a leader that ends the link instead of answering.
-//! Messages that version 0.7.0 lacks are sent only when no mount of that version runs.
+//! Messages that version 0.7.0 lacks are sent only when no mount of that version runs. Those that version 0.8.0 lacks
+//! are sent only to a side that has shown that it knows them; see [`KNOWS_QUESTIONS`].
 //!
 //! A *link* consists of one connection for each [`Lane`]. It ends as soon as one of them fails, and the mount
 //! then repeats its unanswered requests on a new link.
@@ -10,7 +11,7 @@ use crate::host::Lane;
 use crate::locks::FileLock;
 use bytes::Bytes;
 use qsfs_fs::filesystem::WriteRange;
-use qsfs_fs::namespace::{Action, Ino, MountId, Time};
+use qsfs_fs::namespace::{Action, Attributes, Ino, MountId, Time};
 use qsfs_zstor::id::{ClientId, DatafileId};
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
@@ -25,6 +26,10 @@ const QUEUED_OPERATION_BYTES: usize = 50;
 pub(crate) const BULK_KEEPALIVE: Duration = Duration::from_secs(3);
 /// The greatest number of bytes in one read from the leader.
 pub(crate) const READ_BYTES_MAX: u32 = 2 << 20;
+
+/// The result of [`Request::Settle`] from a leader that knows [`Request::AskOwner`] and [`Call::Free`]. Older leaders
+/// answer 0. The mount then sends [`ToLeader::KnowsQuestions`].
+pub(crate) const KNOWS_QUESTIONS: u64 = 1;
 
 /// What a mount sends.
 #[derive(Debug, Serialize, Deserialize)]
@@ -48,6 +53,30 @@ pub(crate) enum ToLeader {
     /// The mount has noted this grant, and would reclaim the lock on its next link.
     Holds(FileLock),
     Offer(LeadOffer),
+    /// The mount answers [`ToMount::Question`].
+    KnowsQuestions,
+    /// The answer to the question with this number.
+    OwnerAnswer(u64, OwnerAnswer),
+}
+
+/// Asks the owner of a tree what it has queued for an inode, or for a name in that inode.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct OwnerQuestion {
+    pub(crate) ino: Ino,
+    pub(crate) name: Option<Vec<u8>>,
+}
+
+/// Each position is that of the last queued operation on something, or 0 if all such operations are settled.
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
+pub(crate) struct OwnerAnswer {
+    /// For the name if there is one, and otherwise for the inode and its entries.
+    pub(crate) position: u64,
+    /// For the whole tree.
+    pub(crate) tree_position: u64,
+    /// The file that has the name, or else the inode, as the programs of the owner see it.
+    pub(crate) attributes: Option<Attributes>,
+    /// Whether the queue cannot be sent, so that it is of no use to wait.
+    pub(crate) is_blocked: bool,
 }
 
 /// How well a mount would serve as the leader.
@@ -116,6 +145,8 @@ pub(crate) enum Request {
     },
     /// Asks the owners to give up these trees. The answer is [`Answer::Owned`] if that takes more than a moment.
     Recall(Vec<Ino>, ExpiredOwner),
+    /// Passes a question to the owner of a tree. The answer is [`Answer::Done`] if no living mount owns it any more.
+    AskOwner(OwnerQuestion),
 }
 
 /// What a recall does with the tree of a mount that has expired.
@@ -173,6 +204,11 @@ pub(crate) enum Call {
     Queued(QueuedOperations),
     /// Only the [`QueueOrder`] of the request matters.
     Nothing,
+    /// Frees the bytes of a file in a tree of the mount. The removal of the file waits in a queue that needs the space.
+    Free {
+        root: Ino,
+        ino: Ino,
+    },
 }
 
 impl Call {
@@ -188,7 +224,7 @@ impl Call {
             Self::Queued(queued) => {
                 inline(&queued.data) + queued.operations.len() * QUEUED_OPERATION_BYTES
             }
-            Self::CreateTree { .. } | Self::Reserve { .. } | Self::Nothing => 0,
+            Self::CreateTree { .. } | Self::Reserve { .. } | Self::Nothing | Self::Free { .. } => 0,
         }
     }
 }
@@ -259,6 +295,8 @@ pub(crate) enum ToMount {
     Reply(u64, Reply),
     /// Another mount waits for the tree with this root.
     Recall(Ino),
+    /// Another mount wants to read in a tree of this mount. The number identifies the question.
+    Question(u64, OwnerQuestion),
 }
 
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
@@ -320,6 +358,8 @@ pub(crate) enum Answer {
     Owned(Ino, String),
     /// The queued operations in the tree with this root, or else in all trees, can never be carried out.
     Lost(Option<Ino>),
+    /// What the owner on the machine with this name has answered.
+    Owner(Box<OwnerAnswer>, String),
 }
 
 impl Answer {

@@ -23,6 +23,21 @@ pub enum SeededBug {
     /// The leader carries out queued operations again when they are sent again.
     #[doc(hidden)]
     RepeatsQueue,
+    /// A change takes effect although the work behind which it has waited is stranded.
+    #[doc(hidden)]
+    FollowsStranded,
+    /// A file is removed although its copy is stranded or blocked.
+    #[doc(hidden)]
+    RemovesSources,
+    /// `fsync` succeeds for changes that were stranded before it began.
+    #[doc(hidden)]
+    ConfirmsStranded,
+    /// A queue for which the volume has no space keeps its trees and the writes to removed files.
+    #[doc(hidden)]
+    StaysBlocked,
+    /// A mount reads in the tree of another mount without asking the owner.
+    #[doc(hidden)]
+    ReadsPrefix,
 }
 
 #[cfg(feature = "seeded-bugs")]

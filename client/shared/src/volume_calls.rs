@@ -41,6 +41,14 @@ pub trait VolumeCalls: Clone + Send + Sync + 'static {
 
     fn getattr(&self, ino: Ino) -> impl Pending<Attributes>;
 
+    fn catch_up_with_tree(&self, _ino: Ino) -> impl Pending<bool> {
+        async { Ok(true) }
+    }
+
+    fn check_listing_whole(&self, _ino: Ino) -> Result<()> {
+        Ok(())
+    }
+
     fn change(
         &self,
         change: Change,
@@ -116,6 +124,14 @@ impl VolumeCalls for Arc<SharedMount> {
 
     fn getattr(&self, ino: Ino) -> impl Pending<Attributes> {
         SharedMount::getattr(self, ino)
+    }
+
+    fn catch_up_with_tree(&self, ino: Ino) -> impl Pending<bool> {
+        SharedMount::catch_up_with_tree(self, ino)
+    }
+
+    fn check_listing_whole(&self, ino: Ino) -> Result<()> {
+        SharedMount::check_listing_whole(self, ino)
     }
 
     fn change(

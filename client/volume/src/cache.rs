@@ -77,6 +77,8 @@ pub struct Cache {
     evicting: Mutex<()>,
     /// The sequence number of the namespace when the read cache was last searched for unused datafiles.
     searched_at: AtomicU64,
+    /// What the queue of write-behind takes of the limit.
+    queue_bytes: AtomicU64,
     hit_bytes: AtomicU64,
     miss_bytes: AtomicU64,
 }
@@ -116,6 +118,7 @@ impl Cache {
             max_age: Mutex::default(),
             evicting: Mutex::default(),
             searched_at: AtomicU64::new(0),
+            queue_bytes: AtomicU64::default(),
             hit_bytes: AtomicU64::new(0),
             miss_bytes: AtomicU64::new(0),
         };
@@ -189,6 +192,20 @@ impl Cache {
         self.max_age.lock().filter(|_| !self.is_deferred())
     }
 
+    /// Returns how much the queue of write-behind may take. The leading mount needs the rest for its datafiles.
+    pub(crate) const fn queue_bytes_max(&self) -> u64 {
+        self.limit_bytes / 2
+    }
+
+    /// Notes the size of that queue, for which the next eviction makes room.
+    pub(crate) fn set_queue_bytes(&self, bytes: u64) {
+        self.queue_bytes.store(bytes, Ordering::Relaxed);
+    }
+
+    fn queue_bytes(&self) -> u64 {
+        self.queue_bytes.load(Ordering::Relaxed)
+    }
+
     /// The size to which the local datafiles and the read cache can grow together without filling the disk.
     fn room_on_disk(&self) -> u64 {
         let space = self.store.media().space(self.store.dir().root());
@@ -213,8 +230,10 @@ impl Cache {
             .backlog()
             .set_room((limit_bytes - status.meta_bytes).min(on_disk));
         let room = high_water(limit_bytes.min(self.room_on_disk()));
-        self.read_room_bytes
-            .store(room.saturating_sub(status.local_bytes), Ordering::Relaxed);
+        self.read_room_bytes.store(
+            room.saturating_sub(status.local_bytes + self.queue_bytes()),
+            Ordering::Relaxed,
+        );
     }
 
     /// Notes that the local state was compared with the records of a metad that was restored at the time `began_anew`.
@@ -318,7 +337,7 @@ impl Cache {
         self.shrink(match disk_is_full {
             true => 0,
             false if self.is_deferred() => u64::MAX,
-            false => self.limit_bytes,
+            false => self.limit_bytes.saturating_sub(self.queue_bytes()),
         });
     }
 

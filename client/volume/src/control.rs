@@ -30,6 +30,8 @@ pub const LINE_BYTES_MAX: usize = 64 << 20;
 
 /// Error code if the mount cannot be unmounted because it is in use.
 pub const BUSY: &str = "BUSY";
+/// Error code if everything that can be pushed is pushed, but work of write-behind is stranded.
+pub const STRANDED: &str = "STRANDED";
 
 /// A request to a mount.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -533,7 +535,7 @@ pub enum Line {
     },
     /// Final line of a failed request.
     Error {
-        /// `POLICY`, `DEADLINE`, `FENCED`, `NOT_FOUND`, `INVALID`, `FAILED`, `BUSY`.
+        /// `POLICY`, `DEADLINE`, `FENCED`, `NOT_FOUND`, `INVALID`, `FAILED`, `BUSY`, `STRANDED`.
         code: String,
         /// Error text for users.
         text: String,

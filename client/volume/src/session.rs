@@ -261,6 +261,7 @@ impl Session {
     /// Evicts all local datafiles that may be evicted, and clears what is cached in memory. Blocking.
     pub fn evict_all(&self) -> Evicted {
         self.fetcher.clear();
+        self.shared_mount().inspect(|mount| mount.evict_sent_data());
         self.mount.cache.evict_all()
     }
 

@@ -64,7 +64,7 @@ pub(crate) fn find_kept_aside(
         }
     }
     // These belong to no epoch.
-    let has_trees = !queued::stranded_trees(dir).is_empty();
+    let has_trees = !queued::unexported_trees(dir).is_empty();
     Ok(has_trees.then(|| describe(dir, Epoch::default(), true)))
 }
 
@@ -99,6 +99,7 @@ pub fn has_unpushed(dir: &StateDir) -> Result<bool, MountError> {
 pub fn find(dir: &StateDir) -> Result<Option<StrandedData>, MountError> {
     let aside = find_kept_aside(&disk(), dir)?;
     Ok(match ClientFile::load(dir)? {
+        Some(_) if aside.is_none() && queued::has_queue(dir) => Some(queued::describe_queue(dir)),
         Some(file) if aside.is_none() && has_unpushed(dir)? && !is_exported(dir, file.epoch()) => {
             Some(describe(dir, file.epoch(), false))
         }

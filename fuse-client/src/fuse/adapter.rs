@@ -578,7 +578,7 @@ impl<K: MountKind> Filesystem for Adapter<K> {
         reply: ReplyEmpty,
     ) {
         let serving = self.serve(request, operation!("fsync"), file, reply);
-        self.kind.sync(serving, Some(handle));
+        self.kind.sync(serving, file, Some(handle));
     }
 
     fn opendir(&self, request: &Request, file: INodeNo, flags: OpenFlags, reply: ReplyOpen) {
@@ -646,7 +646,7 @@ impl<K: MountKind> Filesystem for Adapter<K> {
         reply: ReplyEmpty,
     ) {
         let serving = self.serve(request, operation!("fsyncdir"), file, reply);
-        self.kind.sync(serving, None);
+        self.kind.sync(serving, file, None);
     }
 
     fn statfs(&self, request: &Request, file: INodeNo, reply: ReplyStatfs) {

@@ -65,7 +65,7 @@ pub(super) fn caller(request: &Request) -> Caller {
     Caller {
         uid: request.uid().unwrap_or(UNKNOWN_ID),
         gid: request.gid().unwrap_or(UNKNOWN_ID),
-        now: Time::now(),
+        now: Time::for_files(),
     }
 }
 
@@ -74,7 +74,7 @@ pub(super) fn creator(Owner { uid, gid }: Owner) -> Caller {
     Caller {
         uid,
         gid,
-        now: Time::now(),
+        now: Time::for_files(),
     }
 }
 

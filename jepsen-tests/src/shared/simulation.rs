@@ -8,11 +8,13 @@
 //! that wait for one `watch` channel, so two runs with one seed may differ.
 
 mod cluster;
+mod full_volume;
 mod host;
 mod machine;
 mod network;
 mod program;
 mod store;
+mod takeover;
 mod trees;
 
 use super::SharedRun;
@@ -25,6 +27,7 @@ use machine::SimulatedMachine;
 use network::TrafficPath;
 use qsfs_fs::namespace::MemberRole;
 use qsfs_shared::SharedOptions;
+use qsfs_shared::internal::{note_tree_exported, stranded_trees};
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, IteratorRandom, SliceRandom};
 use rand::{Rng, SeedableRng};
@@ -113,10 +116,30 @@ pub fn simulate_recalls(delay: Duration, seed: u64) -> SharedRun {
     simulate(seed, true, |simulation| simulation.disturb_recalls(delay))
 }
 
+/// Lets all machines queue more than the volume holds, and then empties the volume.
+#[doc(hidden)]
+pub fn simulate_full_volume(seed: u64) -> SharedRun {
+    run_simulation(seed, true, MountSimulation::fill_and_empty)
+}
+
+/// Runs the usual programs while `disturb` causes faults.
 fn simulate(
     seed: u64,
     write_behind: bool,
     disturb: impl FnOnce(&mut MountSimulation) -> anyhow::Result<()>,
+) -> SharedRun {
+    run_simulation(seed, write_behind, |simulation| {
+        simulation.begin()?;
+        disturb(simulation)?;
+        simulation.end()?;
+        simulation.take_over_unshared()
+    })
+}
+
+fn run_simulation(
+    seed: u64,
+    write_behind: bool,
+    scenario: impl FnOnce(&mut MountSimulation) -> anyhow::Result<()>,
 ) -> SharedRun {
     let mut options = SharedOptions::default();
     options.write_behind = write_behind;
@@ -135,10 +158,7 @@ fn simulate(
         lease: LeaseModel::default(),
         dir: dir.expect("there is a temporary directory"),
     };
-    let stall = simulation
-        .begin()
-        .and_then(|()| disturb(&mut simulation))
-        .and_then(|()| simulation.end());
+    let stall = scenario(&mut simulation);
     let mut run = SharedRun::check(
         &simulation.recorder,
         stall.err().map(|error| format!("{error:#}")),
@@ -431,11 +451,29 @@ impl MountSimulation {
         })?;
         ensure!(has_leader, "no mount leads");
         self.probe(STALL_MAX)?;
+        self.export_stranded()?;
         for machine in std::mem::take(&mut self.excused) {
             self.recorder.end_fault(machine);
         }
         self.world.trees.lock().faulty.clear();
         self.recorder.note("all machines work");
+        Ok(())
+    }
+
+    /// Does what users do about stranded work. Until then, their mounts refuse to confirm it or to remove its sources.
+    fn export_stranded(&mut self) -> anyhow::Result<()> {
+        for machine in self.machines.keys().copied().collect::<Vec<_>>() {
+            let trees = stranded_trees(&self.dir.path().join(format!("{machine}/aside")));
+            let trees = Vec::from_iter(trees.into_iter().filter(|(_, is_exported)| !is_exported));
+            if !trees.is_empty() {
+                // The programs that have waited go on for a while first.
+                self.run_for(1_000..2_000)?;
+                self.world.trees.lock().note_export(machine);
+            }
+            trees
+                .iter()
+                .try_for_each(|(tree, _)| note_tree_exported(tree))?;
+        }
         Ok(())
     }
 

@@ -362,7 +362,8 @@ fn assemble(
             found.push(findings::snapshot_overdue(volume, overdue));
         }
         let reports = state.stranded.get(&volume.id).into_iter().flatten();
-        found.extend(reports.filter_map(|report| stranded::find(volume, report, now_ms)));
+        let mounts = view.shared_mounts.of(volume);
+        found.extend(reports.filter_map(|report| stranded::find(volume, &mounts, report, now_ms)));
     }
     // Most severe first, otherwise in the order found.
     found.sort_by_key(|finding| std::cmp::Reverse(finding.severity));

@@ -2,7 +2,7 @@
 //! it stalls.
 
 use crate::units;
-use qsfs_volume::control::{Client, ControlError, Progress, requests};
+use qsfs_volume::control::{Client, ControlError, Progress, STRANDED, requests};
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::timeout;
@@ -16,7 +16,7 @@ const STALL_MAX: Duration = Duration::from_secs(60);
 pub enum PushOutcome {
     /// Everything is committed, perhaps below policy, or the mount is read-only.
     Pushed,
-    /// Another writer has the volume, so nothing can be pushed any more.
+    /// Another writer has the volume or a part of it, so what is left can never be pushed.
     Fenced,
 }
 
@@ -55,6 +55,7 @@ pub async fn run(client: &Client, mut show: impl FnMut(&Progress)) -> anyhow::Re
         Ok(_) => Ok(PushOutcome::Pushed),
         Err(ControlError::Refused { code, .. }) if code == "READ_ONLY" => Ok(PushOutcome::Pushed),
         Err(ControlError::Refused { code, .. }) if code == "FENCED" => Ok(PushOutcome::Fenced),
+        Err(ControlError::Refused { code, .. }) if code == STRANDED => Ok(PushOutcome::Fenced),
         Err(error) => Err(error.into()),
     }
 }

@@ -1,6 +1,7 @@
 //! `qsfs cache export`: list or copy the files that a mount could not push before another client took over the
 //! volume.
 
+use super::write_behind;
 use crate::exit::{self, CommandError};
 use crate::output::{TextTable, print, print_json};
 use crate::units;
@@ -14,6 +15,7 @@ use qsfs_recovery::unpushed::{
 };
 use qsfs_volume::control::{Client, requests};
 use qsfs_volume::error::MountError;
+use qsfs_volume::internal::INCOMPLETE_SUFFIX;
 use qsfs_volume::state::{ClientFile, StateLock, lock};
 use qsfs_volume::store::layout::StateDir;
 use serde_json::{Value, json};
@@ -75,8 +77,12 @@ pub(crate) async fn run(arguments: &ExportArguments, cluster: Option<&Path>) -> 
         let unpushed = &found.unpushed;
         unpushed.kept.aside || !(unpushed.changed.is_empty() && unpushed.damage.is_empty())
     });
+    let mut trees = Vec::new();
     if let Some(target) = &arguments.to {
         export(&mut found, &media, &state, target, cluster).await?;
+        trees = tokio::task::block_in_place(|| {
+            write_behind::export(&state, unmounted.is_some(), target)
+        })?;
         if let Err(error) = note_exported(&found, &state, unmounted.is_some(), cluster).await {
             warn(&format!("the finding DATA_STRANDED may stay: {error:#}"));
         }
@@ -84,9 +90,41 @@ pub(crate) async fn run(arguments: &ExportArguments, cluster: Option<&Path>) -> 
     if arguments.json {
         print_json("unpushed", &found.iter().map(as_json).collect::<Vec<_>>())?;
     } else {
-        show(&found, &state, arguments.to.as_deref())?;
+        let write_behind = match &arguments.to {
+            Some(_) => trees.iter().map(|tree| describe_copy(tree)).collect(),
+            None => {
+                let queue = unmounted.and_then(|_| write_behind::describe_left_queue(&state));
+                queue
+                    .into_iter()
+                    .chain(write_behind::describe_trees(&state))
+                    .collect::<String>()
+            }
+        };
+        show(&found, &write_behind, &state, arguments.to.as_deref())?;
     }
-    findings(&found)
+    findings(&found)?;
+    match trees
+        .iter()
+        .map(|tree| write_behind::size_of_tree(tree).incomplete)
+        .sum()
+    {
+        0_usize => Ok(()),
+        incomplete => {
+            let text = format!(
+                "{incomplete} files lack bytes that this state directory does not have; their names end with \
+                 {INCOMPLETE_SUFFIX}, and the volume may have their first part"
+            );
+            Err(CommandError::new(ErrorKind::FindingsRemain, text).into())
+        }
+    }
+}
+
+fn describe_copy(tree: &Path) -> String {
+    let bytes = units::bytes(write_behind::size_of_tree(tree).bytes);
+    format!(
+        "written to {}: {bytes} that --write-behind has not sent\n",
+        tree.display()
+    )
 }
 
 /// Ends the finding about the epochs that were exported completely. A running mount tells metad itself.
@@ -234,10 +272,14 @@ fn written_ms(changed: &ChangedFile) -> u64 {
     seconds * 1_000 + u64::from(time.nanos / 1_000_000)
 }
 
-fn show(found: &[EpochExport], state: &StateDir, target: Option<&Path>) -> anyhow::Result<()> {
-    if let Some(trees) = super::fenced_data::render_trees(state) {
-        print(&trees)?;
-    } else if found.is_empty() {
+fn show(
+    found: &[EpochExport],
+    write_behind: &str,
+    state: &StateDir,
+    target: Option<&Path>,
+) -> anyhow::Result<()> {
+    print(write_behind)?;
+    if found.is_empty() && write_behind.is_empty() {
         return print("nothing to export: no unpushed data was left behind here\n");
     }
     for EpochExport {

@@ -4,7 +4,6 @@
 use crate::output::TextTable;
 use crate::units;
 use anyhow::Context as _;
-use qsfs_volume::internal::stranded_trees;
 use qsfs_volume::store::layout::{DatafileName, Stage, StateDir};
 use serde::Serialize;
 use std::fs;
@@ -76,7 +75,7 @@ pub(crate) fn summary(kept: &[FencedDatafile], state_dir: &Path) -> Option<Strin
 
 /// Formats the datafiles as text for `qsfs cache status`.
 pub(crate) fn render(kept: &[FencedDatafile], state_dir: &Path) -> String {
-    let trees = render_trees(&StateDir::new(state_dir));
+    let trees = super::write_behind::describe_trees(&StateDir::new(state_dir));
     let Some(summary) = summary(kept, state_dir) else {
         return trees.unwrap_or_else(|| "kept aside: nothing\n".to_owned());
     };
@@ -92,22 +91,4 @@ pub(crate) fn render(kept: &[FencedDatafile], state_dir: &Path) -> String {
         "kept aside: {summary}\n{}to list the files in them: qsfs cache export\n",
         table.render()
     ) + &trees.unwrap_or_default()
-}
-
-/// Says where the stranded work of write-behind is; `None` if there is none.
-pub(crate) fn render_trees(state: &StateDir) -> Option<String> {
-    let trees = stranded_trees(state);
-    let lines: Vec<_> = trees
-        .iter()
-        .map(|tree| format!("  {}\n", tree.display()))
-        .collect();
-    (!trees.is_empty()).then(|| {
-        format!(
-            "kept aside: changes that --write-behind could not send, because another machine had taken their \
-             directory over. They are ordinary files in\n{}copy what you need, and then run: qsfs cache discard \
-             --state-dir {}\n",
-            lines.concat(),
-            state.root().display()
-        )
-    })
 }

@@ -1,5 +1,6 @@
 //! `qsfs cache discard`: give up changes that can never be pushed.
 
+use super::write_behind::size_of_tree;
 use crate::output::{print, print_plan};
 use crate::units;
 use anyhow::{Context as _, bail, ensure};
@@ -8,6 +9,7 @@ use qsfs_admin::connection::ClusterConnection;
 use qsfs_admin::stranded::{connect, report};
 use qsfs_proto::api::{MetadError, Mutation};
 use qsfs_volume::error::MountError;
+use qsfs_volume::internal::{queue_bytes, queue_dir, stranded_trees};
 use qsfs_volume::state::{ClientFile, lock};
 use qsfs_volume::store::layout::StateDir;
 use qsfs_volume::stranded;
@@ -104,10 +106,20 @@ async fn delete(state: &StateDir, cluster: Option<&Path>, apply: bool) -> anyhow
         Err(MountError::StateDirBusy(_)) => None,
         locked => Some(locked?),
     };
+    // A queue can still be sent, so it is never deleted together with other changes.
+    let left_queue = queue_bytes(state).filter(|_| unmounted.is_some());
+    if let Some(bytes) = left_queue.filter(|_| !state.aside().exists()) {
+        return delete_queue(state, bytes, cluster, apply).await;
+    }
     let is_superseded = unmounted.is_some()
+        && left_queue.is_none()
         && stranded::has_unpushed(state)?
         && is_superseded(state, &file, cluster).await?;
-    let bytes = super::fenced_data::total_bytes(&super::fenced_data::list(state.root())?);
+    let trees = stranded_trees(state)
+        .into_iter()
+        .map(|tree| size_of_tree(&tree).bytes);
+    let bytes = super::fenced_data::total_bytes(&super::fenced_data::list(state.root())?)
+        + trees.sum::<u64>();
     if !is_superseded && !state.aside().exists() {
         ensure!(
             !stranded::has_unpushed(state)?,
@@ -134,6 +146,30 @@ async fn delete(state: &StateDir, cluster: Option<&Path>, apply: bool) -> anyhow
     };
     let plan = format!(
         "delete for good the changes in {root} that the volume went on without{size}\n`qsfs cache export` lists them"
+    );
+    let stays = left_queue
+        .map(|_| "\nthe queue of --write-behind stays, and the next shared mount sends it");
+    print_plan(&(plan + stays.unwrap_or_default()), apply)
+}
+
+async fn delete_queue(
+    state: &StateDir,
+    bytes: u64,
+    cluster: Option<&Path>,
+    apply: bool,
+) -> anyhow::Result<()> {
+    if apply {
+        let queue = queue_dir(state);
+        std::fs::remove_dir_all(&queue).with_context(|| format!("deleting {}", queue.display()))?;
+        report(state, cluster)
+            .await
+            .map_err(|error| anyhow::anyhow!(qsfs_admin::message(&error)))?;
+    }
+    let plan = format!(
+        "delete for good the queue of --write-behind in {} ({})\nwarning: the next mount with --shared would still \
+         send it, and `qsfs cache export` can copy its files",
+        state.root().display(),
+        units::bytes(bytes)
     );
     print_plan(&plan, apply)
 }

@@ -9,6 +9,7 @@ use clap::Parser;
 use qsfs_admin::last_push::{self, PushOutcome};
 use qsfs_fuse_client::fuse::MountedVolume;
 use qsfs_volume::control::{self, Client, MountLocation};
+use qsfs_volume::internal::unexported_trees;
 use qsfs_volume::store::layout::StateDir;
 use qsfs_volume::stranded;
 use std::ffi::OsString;
@@ -125,6 +126,9 @@ pub(crate) async fn run(arguments: &UmountHelperArguments) -> anyhow::Result<u8>
     // The process pushes by itself, and may have ended before it could answer.
     let error = match pushed {
         Ok(PushOutcome::Pushed) => return Ok(code),
+        _ if !unexported_trees(&state).is_empty() => {
+            anyhow!("--write-behind could not send them; `qsfs cache export` gets them back")
+        }
         Ok(PushOutcome::Fenced) if stranded::find(&state)?.is_some() => {
             anyhow!("another client took over the volume; `qsfs cache export` gets them back")
         }

@@ -97,6 +97,17 @@ fn a_wrong_clock_gives_no_future_times_and_an_unshared_writer_ends_all_changes()
         assert!(modified <= SystemTime::now(), "{name}");
     }
     cluster.run("umount ~/ahead").ok();
+    // Lifecycle rules would take the files of a machine whose clock is far behind for old ones.
+    clock.set_wrong_by(-5 * HOUR_SECONDS);
+    assert!(mount.status().unwrap().success());
+    shell(&ahead, "echo text >> written");
+    let age = fs::metadata(leader.dir.join("written"))
+        .unwrap()
+        .modified()
+        .unwrap()
+        .elapsed();
+    assert!(age.unwrap() < Duration::from_secs(3600));
+    cluster.run("umount ~/ahead").ok();
 
     let other = ClientMachine::mount(&cluster, 2, &["--shared"]);
     let writer = ClientMachine::mount(&cluster, 3, &["--takeover"]);

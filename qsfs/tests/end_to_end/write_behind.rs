@@ -1,5 +1,8 @@
 //! `qsfs mount --shared --write-behind`: new trees are written locally, and nothing is lost or ambiguous.
 
+mod full_volume;
+mod unsent;
+
 use crate::harness::patient_cluster;
 use crate::replace::replace;
 use crate::shared_mounts::{errno, is_locked, make_small_directory, open, report, start};
@@ -113,7 +116,7 @@ fn a_new_tree_is_the_same_on_every_machine() {
 }
 
 #[test]
-fn others_read_a_prefix_and_their_changes_wait_for_the_owner() {
+fn others_wait_for_what_they_read_or_change_in_a_tree() {
     let Some((cluster, [leader, owner, other])) = start([&[], BEHIND, &[]]) else {
         return;
     };
@@ -122,7 +125,9 @@ fn others_read_a_prefix_and_their_changes_wait_for_the_owner() {
         shell(&owner.dir, "cat tree/below/queued tree/link"),
         "queued\nsent\n"
     );
-    assert_eq!(shell(&other.dir, "cat tree/sent; ls tree/below"), "sent\n");
+    // What has arrived is read at once, and the size of a file is known before its data arrives.
+    let read = shell(&other.dir, "cat tree/sent; stat -c %s tree/large");
+    assert_eq!(read, format!("sent\n{}\n", 12 << 20));
     assert!(report(&cluster, &owner).unwrap().buffered_bytes > 10 << 20);
     let status = cluster
         .run(&format!("cache status {}", owner.dir.display()))
@@ -153,10 +158,16 @@ fn others_read_a_prefix_and_their_changes_wait_for_the_owner() {
     wait_for("the wait to end", || {
         holds(report(&cluster, &other)?.problem.is_empty(), "it is shown")
     });
+    let readers = [
+        "test \"$(ls tree/below)\" = queued",
+        "test $(cat tree/large | wc -c) = 12582912",
+    ];
+    let readers = readers.map(|script| waiting(&other, script));
     let mut racing = waiting(&other, "! ln -s other tree/link 2>/dev/null");
     let mut locking = waiting(&leader, "flock tree/sent grep -q queued tree/below/queued");
     cluster.run("volume handover dev").ok();
     limit_upload(&cluster, &owner, "off");
+    assert!(readers.map(|mut reader| reader.wait().unwrap().success()) == [true; 2]);
     assert!(racing.wait().unwrap().success() && locking.wait().unwrap().success());
     assert_eq!(
         shell(&other.dir.join("tree"), DESCRIBE),
@@ -244,7 +255,6 @@ fn after_a_long_sleep_only_the_work_in_a_touched_tree_is_stranded() {
     owner.signal(Signal::SIGCONT);
     limit_upload(&cluster, &owner, "off");
     wait_stranded(&cluster);
-    // The finding appears while the stranded files are still being written. The queue continues only after that.
     wait_for("the end of the queue", || {
         fs::symlink_metadata(leader.dir.join("untouched/link"))
     });
@@ -267,10 +277,7 @@ fn after_a_long_sleep_only_the_work_in_a_touched_tree_is_stranded() {
         shell(&kept, "cat touched/below/queued; readlink touched/link"),
         "queued\nsent\n"
     );
-    // The volume has the beginning of the large file, and the stranded data has the rest.
-    let sent = fs::read(leader.dir.join("touched/large")).unwrap_or_default();
-    let rest = fs::read(kept.join("touched/large")).unwrap();
-    assert!([&sent[..], &rest[sent.len()..]].concat() == large);
+    assert!(fs::read(kept.join("touched/large")).unwrap() == large);
     cluster
         .run(&format!(
             "cache discard --apply --state-dir {}",

@@ -101,7 +101,7 @@ impl Leader {
     }
 
     fn run_call(&self, link: &MemberLink, call: &Call) -> Result<(), FsError> {
-        let (filesystem, mount, now) = (&self.filesystem, link.mount, Time::now());
+        let (filesystem, mount, now) = (&self.filesystem, link.mount, Time::for_files());
         let run =
             |change: &Change, uid, gid| change.run(filesystem, Caller { uid, gid, now }).map(drop);
         match *call {
@@ -119,6 +119,7 @@ impl Leader {
             Call::Reserve { root, inodes } => {
                 filesystem.reserve_inodes(OwnedTree { root, mount }, inodes, now)
             }
+            Call::Free { root, ino } => filesystem.free_queued(OwnedTree { root, mount }, ino, now),
             Call::Queued(_) | Call::Nothing => Ok(()),
         }
     }
@@ -131,7 +132,7 @@ impl Leader {
             ..
         } = write;
         // A clock that is ahead must not move the clock of the volume.
-        let time = write.written_at.min(Time::now());
+        let time = write.written_at.min(Time::for_files());
         match &write.data {
             WriteData::Inline(data) => {
                 let parts = split(data, ranges.iter().map(|range| range.bytes))?;

@@ -166,6 +166,7 @@ mod tests {
             number: mount,
             outbox,
             staged: Default::default(),
+            questions: crate::leader::questions::Questions::new(),
             closed: Default::default(),
         });
         queue.add(LockRequest {

@@ -1,5 +1,6 @@
 //! The mounts that the leader serves: how they join, get read leases, expire and leave.
 
+use super::questions::Questions;
 use super::{LOOK_EVERY, Leader, MemberLink};
 use crate::protocol::{Hello, LeadOffer, OpenOrphans, Refusal, ToMount, Welcome};
 use crate::seeded_bugs::SeededBug;
@@ -128,6 +129,7 @@ impl Leader {
             number: state.last_link,
             outbox,
             staged: Mutex::default(),
+            questions: Questions::new(),
             closed: self.stopped.child_token(),
         });
         let reclaims = keeps_locks && !SeededBug::ForgetsLocks.is_seeded();

@@ -6,6 +6,7 @@
 use super::Leader;
 use crate::blocking;
 use qsfs_fs::filesystem::FsError;
+use qsfs_fs::internal::QueueState;
 use qsfs_fs::namespace::{Ino, Time};
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -31,9 +32,11 @@ impl Leader {
 
     async fn reap_closed(&self) -> Result<(), FsError> {
         let mut orphans = blocking(|| self.filesystem.namespace().orphans())?;
-        // The owner of a tree may have queued writes to a file that it has closed.
-        let owners = self.filesystem.namespace().owners();
-        orphans.retain(|ino| owners.of(*ino).is_none());
+        let queued: Vec<_> = blocking(|| {
+            orphans
+                .extract_if(.., |ino| self.is_left_to_queue(*ino))
+                .collect()
+        });
         // A file that is linked and unlinked again meanwhile may have had a name when its mount reported.
         let changed_at = |ino: Ino| self.filesystem.getattr(ino).ok().map(|file| file.ctime);
         let orphans: Vec<_> = blocking(|| {
@@ -47,8 +50,10 @@ impl Leader {
             true => BTreeSet::new(),
             false => self.open_orphans_at(sequence).await,
         };
+        // An owner may have expired during the wait, and its report with it.
+        let is_kept = |ino: &Ino| open.contains(ino) || self.is_left_to_queue(*ino);
         let (kept, closed): (Vec<_>, Vec<_>) =
-            orphans.into_iter().partition(|(ino, _)| open.contains(ino));
+            blocking(|| orphans.into_iter().partition(|(ino, _)| is_kept(ino)));
         for files in closed.chunks(REAPED_AT_ONCE) {
             if !self.has_lease() {
                 return Err(FsError::ReadOnly("the lease may have ended"));
@@ -64,8 +69,23 @@ impl Leader {
             reaped?;
             tokio::task::yield_now().await;
         }
-        self.state.lock().open_orphans = kept.into_iter().map(|(ino, _)| ino).collect();
+        self.state.lock().open_orphans =
+            kept.into_iter().map(|(ino, _)| ino).chain(queued).collect();
         Ok(())
+    }
+
+    /// Whether a file must stay because the owner of its tree may have queued changes of it. A living owner reports
+    /// such files as open, unless it has version 0.8.0.
+    fn is_left_to_queue(&self, ino: Ino) -> bool {
+        let namespace = self.filesystem.namespace();
+        let Some(tree) = namespace.owners().of(ino) else {
+            return false;
+        };
+        match namespace.queue_state(tree.mount) {
+            Ok(QueueState::Sent) => false,
+            Ok(QueueState::Unsent) => !self.state.lock().members.contains_key(&tree.mount),
+            Ok(QueueState::Unknown) | Err(_) => true,
+        }
     }
 
     /// Waits until every mount has reported on the files that were without a name at this operation, and returns those

@@ -16,6 +16,19 @@ const QUEUE_WAIT_MAX: Duration = Duration::from_secs(10);
 /// A recall that has waited this long is answered with the owner, and is then sent again.
 const RECALL_WAIT_MAX: Duration = Duration::from_secs(1);
 
+/// Returns the inode whose contents or attributes an action changes.
+const fn changed_file(action: &Action) -> Option<Ino> {
+    match action {
+        Action::Write { ino, .. }
+        | Action::Punch { ino, .. }
+        | Action::SetAttr { ino, .. }
+        | Action::SetXattr { ino, .. }
+        | Action::RemoveXattr { ino, .. }
+        | Action::SetFlags { ino, .. } => Some(*ino),
+        _ => None,
+    }
+}
+
 impl Leader {
     /// Waits until the queue of a mount is carried out up to this position. Returns false if that takes long.
     pub(super) async fn until_queue_reaches(&self, link: &MemberLink, position: u64) -> bool {
@@ -86,6 +99,12 @@ impl Leader {
             let executed =
                 filesystem.execute_queued((mount, operation.position), operation.time, || {
                     let mut actions = operation.actions.clone();
+                    // A file without a name is removed once its owner has closed it or has expired.
+                    if let Some(ino) = actions.first().and_then(changed_file)
+                        && filesystem.namespace().attributes(ino)?.is_none()
+                    {
+                        actions.retain(|action| matches!(action, Action::NoteResult { .. }));
+                    }
                     if let (Some(Action::Write { extents, .. }), 1..) =
                         (actions.first_mut(), operation.bytes)
                     {

@@ -4,7 +4,8 @@ use super::lock_queue::{LockQueue, LockRequest};
 use super::{Leader, MemberLink};
 use crate::connection::{self, Connection, ConnectionError, Receiver, Sender, Side};
 use crate::protocol::{
-    Answer, BULK_KEEPALIVE, Hello, Reply, Request, ToLeader, ToMount, UPLOAD_BYTES_MAX,
+    Answer, BULK_KEEPALIVE, Hello, KNOWS_QUESTIONS, Reply, Request, ToLeader, ToMount,
+    UPLOAD_BYTES_MAX,
 };
 use futures::StreamExt;
 use qsfs_fs::namespace::MountId;
@@ -175,6 +176,8 @@ impl Leader {
             match message {
                 ToLeader::Ping(orphans) => self.grant_read_lease(link, orphans),
                 ToLeader::KeepAlive => {}
+                ToLeader::KnowsQuestions => link.questions.allow(),
+                ToLeader::OwnerAnswer(number, answer) => link.questions.deliver(number, answer),
                 ToLeader::Offer(offer) => {
                     self.update_member(link, |member| member.offer = offer);
                 }
@@ -254,7 +257,7 @@ impl Leader {
             }
             Request::Settle => {
                 self.settle_now();
-                Answer::Done(0)
+                Answer::Done(KNOWS_QUESTIONS)
             }
             Request::Command(command) => {
                 return self.answer_later(link, number, async move |leader, _| {
@@ -277,6 +280,11 @@ impl Leader {
             Request::Recall(roots, expired) => {
                 return self.answer_later(link, number, async move |leader, _| {
                     leader.recall(&roots, expired).await
+                });
+            }
+            Request::AskOwner(question) => {
+                return self.answer_later(link, number, async move |leader, _| {
+                    leader.ask_owner(question).await
                 });
             }
             Request::Leave => match self.remove_member(link).await {

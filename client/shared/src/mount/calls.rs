@@ -4,12 +4,14 @@
 use super::files::LockWitness;
 use super::link::Link;
 use super::space_waits::Waiter;
+use super::write_behind::QueueWait;
 use super::{Result, SharedMount};
 use crate::error::SharedError;
 use crate::protocol::{Answer, Call, ExpiredOwner, Reply, Request};
 use crate::seeded_bugs::SeededBug;
 use bytes::Bytes;
 use parking_lot::Mutex;
+use qsfs_fs::namespace::Ino;
 use qsfs_metrics::Histogram;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, LazyLock};
@@ -99,8 +101,8 @@ pub(super) trait PreparedCall: Send {
         }
     }
 
-    /// Whether the call may overtake a queue for which the backends have no space.
-    fn may_free_space(&self) -> bool {
+    /// Whether the call may overtake a queue that is blocked.
+    fn is_removal(&self) -> bool {
         false
     }
 }
@@ -110,12 +112,17 @@ pub(super) struct ChangeCall<'a> {
     pub(super) mount: &'a SharedMount,
     pub(super) call: Call,
     pub(super) thread: Option<u32>,
+    /// The file that the change removes, replaces or cuts.
+    pub(super) destroys: Option<Ino>,
 }
 
 impl PreparedCall for ChangeCall<'_> {
     async fn on(&mut self, link: &Arc<Link>) -> Result<Option<Call>> {
         // The program may have lost a lock while the call has waited for this link.
         self.mount.check_program(self.thread)?;
+        if let Some(ino) = self.destroys {
+            self.mount.check_not_source(ino, false)?;
+        }
         Ok(Some(match self.call.clone() {
             Call::Change { change, uid, gid } if self.mount.wants_tree(link, &change) => {
                 Call::CreateTree { change, uid, gid }
@@ -124,8 +131,8 @@ impl PreparedCall for ChangeCall<'_> {
         }))
     }
 
-    fn may_free_space(&self) -> bool {
-        matches!(&self.call, Call::Change { change, .. } if change.may_free_space())
+    fn is_removal(&self) -> bool {
+        matches!(&self.call, Call::Change { change, .. } if change.is_removal())
     }
 
     fn waiter(&self) -> Option<Waiter> {
@@ -170,12 +177,12 @@ impl SharedMount {
         mut prepared: impl PreparedCall,
         witness: Option<&LockWitness>,
     ) -> Result<u64> {
-        let position = prepared.follows(self.queue_end());
+        let wait = self.wait_behind(|end| prepared.follows(end), prepared.is_removal())?;
+        let wait = wait.as_deref();
         loop {
             // No slot is held during these two waits, which may be long.
-            self.order_behind(position, prepared.may_free_space())
-                .await?;
-            match self.call_in_slot(&mut prepared, position, witness).await? {
+            self.order_behind(wait).await?;
+            match self.call_in_slot(&mut prepared, wait, witness).await? {
                 Answer::Done(result) => return Ok(result),
                 Answer::Owned(root, _) => self.recall(vec![root], ExpiredOwner::LosesTree).await?,
                 other => return Err(failure(&other)),
@@ -186,17 +193,17 @@ impl SharedMount {
     async fn call_in_slot(
         &self,
         prepared: &mut impl PreparedCall,
-        position: u64,
+        wait: Option<&QueueWait>,
         witness: Option<&LockWitness>,
     ) -> Result<Answer> {
         let slot = self.slots.take().await;
         let begun = Instant::now();
         let mut first_forgotten = None;
         loop {
-            let order = self
-                .order_behind(position, prepared.may_free_space())
-                .await?;
+            let order = self.order_behind(wait).await?;
             let (view, link) = self.linked().await?;
+            // A stranding fails the wait and then ends the link, so the call meets one of the two.
+            wait.map_or(Ok(()), QueueWait::check)?;
             witness.map_or(Ok(()), LockWitness::check)?;
             let forgotten = self.state.lock().contact.forgotten;
             if *first_forgotten.get_or_insert(forgotten) != forgotten {
@@ -253,6 +260,12 @@ impl SharedMount {
     /// the output, or `None` if the link has ended, so that it is not known whether the command has run.
     pub async fn command(self: &Arc<Self>, command: Bytes) -> Result<Option<Bytes>> {
         self.flush_all().await?;
+        self.command_at_once(command).await
+    }
+
+    /// As [`Self::command`], without waiting for what was written here.
+    #[doc(hidden)]
+    pub async fn command_at_once(&self, command: Bytes) -> Result<Option<Bytes>> {
         let (view, link) = self.linked().await?;
         let Some(Reply { sequence, answer }) = link.ask(Request::Command(command)).await else {
             return Ok(None);

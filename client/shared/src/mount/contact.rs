@@ -199,18 +199,20 @@ impl SharedMount {
 
     /// As [`Self::view`], and also waits for a link on which requests can be sent.
     pub(super) async fn linked(&self) -> Result<(View, Arc<Link>)> {
-        self.until(|state| {
-            if state.contact.is_following() {
-                return Err(SharedError::Refused(libc::EROFS));
-            }
-            let link = state
-                .contact
-                .link
-                .clone()
-                .filter(|link| !link.closed.is_cancelled());
-            Ok(self.try_view(state)?.zip(link))
-        })
-        .await
+        self.until(|state| self.try_link(state)).await
+    }
+
+    /// As [`Self::try_view`], and also returns the link.
+    pub(super) fn try_link(&self, state: &mut MountState) -> Result<Option<(View, Arc<Link>)>> {
+        if state.contact.is_following() {
+            return Err(SharedError::Refused(libc::EROFS));
+        }
+        let link = state
+            .contact
+            .link
+            .clone()
+            .filter(|link| !link.closed.is_cancelled());
+        Ok(self.try_view(state)?.zip(link))
     }
 
     /// Waits until this operation is settled and applied. Returns false if the link has changed since the view was

@@ -1,6 +1,7 @@
 //! The open files of a mount, and reading them.
 
 use super::calls::failure;
+use super::catching_up::Need;
 use super::programs::calling_thread;
 use super::replica::Subject;
 use super::write_buffer::WriteBuffer;
@@ -211,10 +212,25 @@ impl SharedMount {
             tree.filesystem.getattr(ino)?;
             tree.view.filesystem.open_queued(ino);
         } else {
+            // A program that only writes takes the tree from its owner with its first change.
+            if flags & libc::O_ACCMODE != libc::O_WRONLY {
+                self.catch_up(ino, Need::Contents).await?.check_whole().inspect_err(|_| {
+                    tracing::warn!(
+                        ino = ino.0,
+                        "a file is not opened, because a mount with --write-behind is gone or blocked and may have \
+                         more of it; any change of the file, such as `touch -a`, accepts what has arrived"
+                    );
+                })?;
+            }
             let filesystem = self.view_of(Subject::File(ino)).await?.filesystem;
             filesystem.check_open(ino, flags)?;
             filesystem.open(ino)?;
         }
+        Ok(self.add_handle(ino))
+    }
+
+    /// Returns a handle for a file that was just opened in the replica.
+    pub(super) fn add_handle(&self, ino: Ino) -> FileHandle {
         let mut files = self.files.lock();
         let new = || (Arc::new(OpenFile::new(ino)), 0);
         let (file, handles) = files.entry(ino).or_insert_with(new);
@@ -223,14 +239,14 @@ impl SharedMount {
             *file.parent.lock() = Some(parent);
         }
         let failures = file.buffer.lock().failures;
-        Ok(FileHandle {
+        FileHandle {
             file: Arc::clone(file),
             witness: file.witness(),
             failures_seen: failures.into(),
             has_written: AtomicBool::default(),
             number: file.last_handle.fetch_add(1, Ordering::Relaxed),
             opener: calling_thread(),
-        })
+        }
     }
 
     /// Ends a handle, together with the locks that belong to it.
@@ -296,7 +312,7 @@ impl SharedMount {
             .collect()
     }
 
-    /// Returns the open files that have no name.
+    /// Returns the files without a name that are open, or that have queued changes.
     pub(super) fn open_orphans(&self, filesystem: &FileSystem) -> Vec<Ino> {
         let files = self.open_files();
         let inodes = files.iter().map(|file| file.ino);
@@ -304,6 +320,8 @@ impl SharedMount {
         crate::blocking(|| {
             inodes
                 .filter(|ino| !filesystem.getattr(*ino).is_ok_and(|file| file.nlink > 0))
+                // The queue is read second, because a file is written before it is closed.
+                .chain(self.queued_orphans(filesystem))
                 .collect()
         })
     }
@@ -329,9 +347,19 @@ impl SharedMount {
         offset: u64,
         bytes: usize,
     ) -> Result<Vec<u8>> {
-        if let Some(data) = self.read_in_tree(handle, offset, bytes).await? {
-            return Ok(data);
+        self.note_source(handle.ino());
+        match self.read_in_tree(handle, offset, bytes).await? {
+            Some(data) => Ok(data),
+            None => self.read_replica(handle, offset, bytes).await,
         }
+    }
+
+    pub(super) async fn read_replica(
+        self: &Arc<Self>,
+        handle: &FileHandle,
+        offset: u64,
+        bytes: usize,
+    ) -> Result<Vec<u8>> {
         // Only the leader knows where appended bytes end up.
         if handle.file.buffer.lock().has_appends() {
             self.flush_file(&handle.file).await;

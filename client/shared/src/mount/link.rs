@@ -7,8 +7,8 @@ use crate::connection::{self, Connection, ConnectionError, Receiver, Sender, Sid
 use crate::host::Lane;
 use crate::leader::Leader;
 use crate::protocol::{
-    Answer, BULK_KEEPALIVE, Call, Hello, LeadOffer, OpenOrphans, QueueOrder, Refusal, Reply,
-    Request, ToLeader, ToMount, Welcome,
+    Answer, BULK_KEEPALIVE, Call, Hello, KNOWS_QUESTIONS, LeadOffer, OpenOrphans, QueueOrder,
+    Refusal, Reply, Request, ToLeader, ToMount, Welcome,
 };
 use parking_lot::Mutex;
 use qsfs_fs::filesystem::FileSystem;
@@ -18,7 +18,7 @@ use qsfs_zstor::id::Epoch;
 use std::collections::HashMap;
 use std::convert::Infallible;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::time::Instant;
@@ -72,6 +72,8 @@ pub(super) struct Link {
     pub(super) is_paused: AtomicBool,
     /// Whether the leader and all other mounts know of owned trees.
     pub(super) is_recent: AtomicBool,
+    /// Whether the leader knows [`Request::AskOwner`]. It is unset until the leader has said so.
+    pub(super) knows_questions: OnceLock<bool>,
     pub(super) closed: CancellationToken,
 }
 
@@ -255,6 +257,7 @@ impl SharedMount {
             last_request: AtomicU64::default(),
             is_paused: AtomicBool::default(),
             is_recent: filesystem.namespace().has_format_of_owners().into(),
+            knows_questions: OnceLock::new(),
             closed: CancellationToken::new(),
         });
         let _close = link.closed.drop_guard_ref();
@@ -344,6 +347,12 @@ impl SharedMount {
                     self.settled.notify_one();
                 }
                 ToMount::Recall(root) => self.note_recall(root),
+                ToMount::Question(number, question) => {
+                    link.send(ToLeader::OwnerAnswer(
+                        number,
+                        self.answer_question(&question),
+                    ));
+                }
                 ToMount::Pong(lease) => drop(pongs.try_send(lease)),
                 ToMount::Reply(number, reply) => {
                     // The lock is noted here, so that the next link reclaims it even if its program has not run yet.
@@ -411,8 +420,17 @@ impl SharedMount {
         }
     }
 
-    /// Finds out whether all mounts are recent, and then tells the leader how well this mount would lead.
+    /// Finds out what the leader and the other mounts know, and then tells the leader how well this mount would lead.
     async fn make_offer(&self, link: &Link, filesystem: &FileSystem) -> Ended {
+        let reply = link
+            .ask(Request::Settle)
+            .await
+            .ok_or(ConnectionError::Closed)?;
+        let knows_questions = matches!(reply.answer, Answer::Done(KNOWS_QUESTIONS..));
+        if knows_questions {
+            link.send(ToLeader::KnowsQuestions);
+        }
+        self.update(|_| link.knows_questions.get_or_init(|| knows_questions));
         let mut backoff = VERSIONS_BACKOFF;
         while !link.is_recent.load(Ordering::Relaxed) && !self.host.are_all_mounts_recent().await {
             tokio::time::sleep(backoff.next_pause()).await;

@@ -1,6 +1,7 @@
 //! The calls of programs that concern names and attributes.
 
 use super::calls::ChangeCall;
+use super::catching_up::Need;
 use super::contact::View;
 use super::files::FileHandle;
 use super::programs::calling_thread;
@@ -18,12 +19,25 @@ impl SharedMount {
     /// Finds a name. The result is linearizable with the changes of all mounts, and has the size and the times of all
     /// that was closed before.
     pub async fn lookup(&self, parent: Ino, name: &[u8]) -> Result<Option<Attributes>> {
+        let found = self.find_file(parent, name).await?;
+        if let Some(file) =
+            found.filter(|file| !matches!(file.kind(), libc::S_IFREG | libc::S_IFDIR))
+        {
+            self.note_source(file.ino);
+        }
+        // The kernel opens a file handle with the lookup of `.`. A removed file stays for the other machines only.
+        Ok(found
+            .filter(|file| name != b"." || file.nlink > 0 || self.open_file(file.ino).is_some()))
+    }
+
+    async fn find_file(&self, parent: Ino, name: &[u8]) -> Result<Option<Attributes>> {
         // Only the replica knows what lies above a tree.
         if let Some(tree) = self.own_tree(parent).await?
             && (parent != tree.root || name != b"..")
         {
             return Ok(tree.filesystem.lookup(parent, name)?);
         }
+        let of_name = self.catch_up(parent, Need::Name(name)).await?;
         loop {
             let (view, Some(found)) = self.find_name(parent, name).await? else {
                 return Ok(None);
@@ -31,6 +45,16 @@ impl SharedMount {
             self.recent_parents.lock().note(found.ino, parent);
             if let Some(tree) = self.own_tree(found.ino).await? {
                 return Ok(Some(tree.filesystem.getattr(found.ino)?));
+            }
+            let of_owner = match of_name.attributes(found.ino) {
+                None => self
+                    .catch_up(found.ino, Need::Attributes)
+                    .await?
+                    .attributes(found.ino),
+                known => known,
+            };
+            if of_owner.is_some() {
+                return Ok(of_owner);
             }
             if self.until_current(&view, Subject::File(found.ino)).await? {
                 return Ok(Some(
@@ -43,10 +67,11 @@ impl SharedMount {
 
     /// As [`Self::lookup`], for a directory on the way to a file. It does not wait for changes of the attributes.
     pub async fn lookup_on_path(&self, parent: Ino, name: &[u8]) -> Result<Option<Attributes>> {
-        match self.own_tree(parent).await? {
-            Some(_) => self.lookup(parent, name).await,
-            None => Ok(self.find_name(parent, name).await?.1),
+        if self.own_tree(parent).await?.is_some() {
+            return self.lookup(parent, name).await;
         }
+        self.catch_up(parent, Need::Name(name)).await?;
+        Ok(self.find_name(parent, name).await?.1)
     }
 
     async fn find_name(&self, parent: Ino, name: &[u8]) -> Result<(View, Option<Attributes>)> {
@@ -63,7 +88,13 @@ impl SharedMount {
 
     /// Returns the attributes of a file, including what programs here have written.
     pub async fn getattr(&self, ino: Ino) -> Result<Attributes> {
-        let filesystem = self.replica_of(Some(Subject::Owner(ino))).await?;
+        if let Some(tree) = self.own_tree(ino).await? {
+            return Ok(self.attributes(&tree.filesystem, ino)?);
+        }
+        if let Some(of_owner) = self.catch_up(ino, Need::Attributes).await?.attributes(ino) {
+            return Ok(of_owner);
+        }
+        let filesystem = self.view().await?.filesystem;
         Ok(self.attributes(&filesystem, ino)?)
     }
 
@@ -73,6 +104,9 @@ impl SharedMount {
             && let Some(tree) = self.own_tree(ino).await?
         {
             return Ok(tree.filesystem);
+        }
+        if let Some(Subject::Listing(ino) | Subject::File(ino)) = subject {
+            self.catch_up(ino, Need::Contents).await?;
         }
         let view = match subject {
             None | Some(Subject::Owner(_)) => self.view().await?,
@@ -125,9 +159,67 @@ impl SharedMount {
         caller: Caller,
         through: Option<&FileHandle>,
     ) -> Result<u64> {
-        if let Some(result) = self.change_in_tree(&change, caller, through).await? {
-            return Ok(result);
+        if let Change::Copy { from, .. } = &change {
+            self.note_source(from.0);
         }
+        let removed = self.removed_by(&change);
+        let destroys = match &change {
+            Change::SetAttr { ino, change } if change.size.is_some() => Some(*ino),
+            Change::Fallocate { ino, mode, .. } if mode & !libc::FALLOC_FL_KEEP_SIZE != 0 => {
+                Some(*ino)
+            }
+            _ => removed.map(|file| file.ino),
+        };
+        if let (Change::Rmdir { .. }, Some(directory)) = (&change, destroys) {
+            self.clear_blocked_root(directory, caller).await?;
+        }
+        let result = match self
+            .change_in_tree(&change, (caller, through), destroys)
+            .await?
+        {
+            Some(result) => result,
+            None => {
+                self.change_at_leader(change, (caller, through), destroys)
+                    .await?
+            }
+        };
+        // The kernel may still use the inode, and says when it has forgotten it.
+        if let Some(file) = removed.filter(|_| calling_thread().is_some()) {
+            self.for_each_filesystem(file.ino, |filesystem| {
+                filesystem.note_removed(&file, caller)
+            });
+        }
+        Ok(result)
+    }
+
+    /// Returns the inode that loses its last name by a change. The kernel has just looked that name up.
+    fn removed_by(&self, change: &Change) -> Option<Attributes> {
+        let (parent, name) = change.removed_name()?;
+        let file = self.filesystem_of(parent)?.lookup(parent, name).ok()??;
+        (file.nlink <= 1 || file.kind() == libc::S_IFDIR).then_some(file)
+    }
+
+    /// Runs `visit` on the replica, and on the local filesystem if this mount owns the inode.
+    fn for_each_filesystem(&self, ino: Ino, visit: impl Fn(&FileSystem)) {
+        let filesystems = [self.filesystem(), self.filesystem_of(ino)];
+        filesystems
+            .iter()
+            .flatten()
+            .for_each(|filesystem| visit(filesystem));
+    }
+
+    /// Notes that the kernel no longer uses an inode.
+    #[doc(hidden)]
+    pub fn forget(&self, ino: Ino) {
+        self.for_each_filesystem(ino, |filesystem| filesystem.forget(ino));
+    }
+
+    pub(super) async fn change_at_leader(
+        self: &Arc<Self>,
+        change: Change,
+        (caller, through): (Caller, Option<&FileHandle>),
+        destroys: Option<Ino>,
+    ) -> Result<u64> {
         self.prepare_publishing(&change).await?;
         let new_place = match &change {
             Change::Create { parent, name, .. } if self.options.write_behind => {
@@ -151,6 +243,7 @@ impl SharedMount {
                 gid: caller.gid,
             },
             thread,
+            destroys,
         };
         let result = match content_bytes {
             0 => {
@@ -173,11 +266,23 @@ impl SharedMount {
         through: Option<&FileHandle>,
     ) -> Result<Attributes> {
         if change != AttributeChange::default() {
-            self.change(Change::SetAttr { ino, change }, caller, through)
-                .await?;
+            let changed = self
+                .change(Change::SetAttr { ino, change }, caller, through)
+                .await;
+            if changed
+                .as_ref()
+                .is_err_and(|error| matches!(error.errno(), libc::ENOENT | libc::ESTALE))
+                && let Some(removed) = self
+                    .filesystem()
+                    .and_then(|replica| replica.change_removed(ino, &change, caller))
+            {
+                return Ok(removed);
+            }
+            changed?;
         }
         if change.size == Some(0) {
             self.failed_files.lock().take(ino);
+            self.forget_stranded(ino);
         }
         self.getattr(ino).await
     }

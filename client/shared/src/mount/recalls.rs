@@ -10,7 +10,7 @@ use tokio::time::Instant;
 
 /// A call that has waited for a tree for more than a moment.
 #[derive(Debug)]
-struct RecallWait {
+pub(super) struct RecallWait {
     since: Instant,
     root: Ino,
     host_name: String,
@@ -21,7 +21,12 @@ struct RecallWait {
 pub(super) struct RecallWaits(Mutex<Vec<Weak<RecallWait>>>);
 
 impl RecallWaits {
-    fn add(&self, wait: RecallWait) -> Arc<RecallWait> {
+    pub(super) fn add(&self, since: Instant, root: Ino, host_name: String) -> Arc<RecallWait> {
+        let wait = RecallWait {
+            since,
+            root,
+            host_name,
+        };
         let (wait, mut waits) = (Arc::new(wait), self.0.lock());
         waits.retain(|wait| wait.strong_count() > 0);
         waits.push(Arc::downgrade(&wait));
@@ -62,11 +67,7 @@ impl SharedMount {
                 }
                 Answer::Done(_) => {}
                 Answer::Owned(root, host_name) => {
-                    drop(shown.replace(self.recall_waits.add(RecallWait {
-                        since,
-                        root,
-                        host_name,
-                    })));
+                    drop(shown.replace(self.recall_waits.add(since, root, host_name)));
                 }
                 answer if self.is_repeated(&answer, since, None).await => {}
                 answer => return Err(failure(&answer)),
@@ -83,15 +84,10 @@ impl SharedMount {
         }
     }
 
-    /// Waits until all living mounts have given up their present trees, so that the volume has all that was closed.
+    /// Waits until all living mounts have given up their present trees, apart from those whose work is blocked.
     #[doc(hidden)]
     pub async fn recall_all(&self) -> Result<()> {
-        let owners = self
-            .replica_of(Some(super::Subject::Everything))
-            .await?
-            .namespace()
-            .owners();
-        let roots: Vec<_> = owners.trees().map(|tree| tree.root).collect();
+        let roots = self.catch_up_with_all().await?;
         match roots.is_empty() {
             true => Ok(()),
             false => self.recall(roots, ExpiredOwner::KeepsTree).await,

@@ -34,20 +34,75 @@ pub enum Subject<'a> {
     Everything,
     /// Whether a mount owns this inode. Each read of the inode depends on that.
     Owner(Ino),
+    /// Which mounts are members of the volume, and which have expired.
+    Members,
 }
 
-impl Subject<'_> {
+impl<'a> Subject<'a> {
     pub(super) const fn ino(self) -> Option<Ino> {
         match self {
             Self::Name(ino, _) | Self::Listing(ino) | Self::File(ino) | Self::Owner(ino) => {
                 Some(ino)
             }
-            Self::Everything => None,
+            Self::Everything | Self::Members => None,
         }
     }
 
+    /// Returns what an action changes, unless it can change anything.
+    pub(super) fn changed_by(action: &'a Action) -> impl Iterator<Item = Self> {
+        let (names, other) = match action {
+            Action::Create { parent, name, .. }
+            | Action::Unlink { parent, name, .. }
+            | Action::Rmdir { parent, name } => ([Some((parent, name)), None], None),
+            Action::Link { ino, parent, name } => {
+                ([Some((parent, name)), None], Some(Self::File(*ino)))
+            }
+            Action::Rename {
+                parent,
+                name,
+                new_parent,
+                new_name,
+                ..
+            } => ([Some((parent, name)), Some((new_parent, new_name))], None),
+            Action::SetAttr { ino, .. }
+            | Action::Write { ino, .. }
+            | Action::Punch { ino, .. }
+            | Action::SetXattr { ino, .. }
+            | Action::RemoveXattr { ino, .. }
+            | Action::SetFlags { ino, .. }
+            | Action::Share { to: ino, .. } => ([None; 2], Some(Self::File(*ino))),
+            Action::OwnTree { root, .. } | Action::ReleaseTree { root } => {
+                ([None; 2], Some(Self::Owner(*root)))
+            }
+            Action::SetMember { .. } => ([None; 2], Some(Self::Members)),
+            // These can change anything, or nothing that a program can look up.
+            Action::CreateSnapshot { .. }
+            | Action::RemoveSnapshot { .. }
+            | Action::SetSnapshotDirectory { .. }
+            | Action::BeginRestore { .. }
+            | Action::ContinueRestore
+            | Action::RestartRestore
+            | Action::Reap { .. }
+            | Action::Released { .. }
+            | Action::Relocate { .. }
+            | Action::JoinExtents { .. }
+            | Action::PruneSnapshot { .. }
+            | Action::SetKeepRule { .. }
+            | Action::HoldSnapshot { .. }
+            | Action::SetQuota { .. }
+            | Action::JoinQuota { .. }
+            | Action::LeaveQuota { .. }
+            | Action::BeginTerm { .. }
+            | Action::NoteResult { .. } => ([None; 2], None),
+        };
+        let names = names.into_iter().flatten();
+        let of_names =
+            names.flat_map(|(parent, name)| [Self::Name(*parent, name), Self::Listing(*parent)]);
+        of_names.chain(other)
+    }
+
     /// Two subjects with the same hash only make a call wait without need.
-    fn hashed(self) -> u64 {
+    pub(super) fn hashed(self) -> u64 {
         let mut hasher = DefaultHasher::new();
         self.hash(&mut hasher);
         hasher.finish()
@@ -93,61 +148,21 @@ impl Replica {
             return;
         }
         for action in operation.actions() {
-            match action {
-                Action::Create { parent, name, .. }
-                | Action::Unlink { parent, name, .. }
-                | Action::Rmdir { parent, name } => self.note_name(*parent, name, sequence),
-                Action::Link { ino, parent, name } => {
-                    self.note_name(*parent, name, sequence);
-                    self.note(Subject::File(*ino), sequence);
-                }
-                Action::Rename {
-                    parent,
-                    name,
-                    new_parent,
-                    new_name,
-                    ..
-                } => {
-                    self.note_name(*parent, name, sequence);
-                    self.note_name(*new_parent, new_name, sequence);
-                }
-                Action::SetAttr { ino, .. }
-                | Action::Write { ino, .. }
-                | Action::Punch { ino, .. }
-                | Action::SetXattr { ino, .. }
-                | Action::RemoveXattr { ino, .. }
-                | Action::SetFlags { ino, .. }
-                | Action::Share { to: ino, .. } => self.note(Subject::File(*ino), sequence),
-                Action::OwnTree { root, .. } | Action::ReleaseTree { root } => {
-                    self.note(Subject::Owner(*root), sequence)
-                }
+            for subject in Subject::changed_by(action) {
+                self.note(subject, sequence);
+            }
+            if matches!(
+                action,
                 Action::CreateSnapshot { .. }
-                | Action::RemoveSnapshot { .. }
-                | Action::SetSnapshotDirectory { .. }
-                | Action::BeginRestore { .. }
-                | Action::ContinueRestore
-                | Action::RestartRestore => self.floor = self.floor.max(sequence),
-                // These change nothing that a program can look up.
-                Action::Reap { .. }
-                | Action::Released { .. }
-                | Action::Relocate { .. }
-                | Action::JoinExtents { .. }
-                | Action::PruneSnapshot { .. }
-                | Action::SetKeepRule { .. }
-                | Action::HoldSnapshot { .. }
-                | Action::SetQuota { .. }
-                | Action::JoinQuota { .. }
-                | Action::LeaveQuota { .. }
-                | Action::BeginTerm { .. }
-                | Action::SetMember { .. }
-                | Action::NoteResult { .. } => {}
+                    | Action::RemoveSnapshot { .. }
+                    | Action::SetSnapshotDirectory { .. }
+                    | Action::BeginRestore { .. }
+                    | Action::ContinueRestore
+                    | Action::RestartRestore
+            ) {
+                self.floor = self.floor.max(sequence);
             }
         }
-    }
-
-    fn note_name(&mut self, parent: Ino, name: &[u8], sequence: u64) {
-        self.note(Subject::Name(parent, name), sequence);
-        self.note(Subject::Listing(parent), sequence);
     }
 
     fn note(&mut self, subject: Subject<'_>, sequence: u64) {

@@ -8,7 +8,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// A program that has not been refused for this long begins a new wait.
-const FORGOTTEN_AFTER: Duration = Duration::from_secs(15);
+pub(super) const FORGOTTEN_AFTER: Duration = Duration::from_secs(15);
 
 /// Those who share a deadline.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -16,6 +16,8 @@ pub(super) enum Waiter {
     Thread(u32),
     /// The batches of a file whose writer is not known.
     File(Ino),
+    /// A queue of write-behind that was blocked a moment ago. It waits no more, because removals may be behind it.
+    BlockedQueue,
 }
 
 impl Waiter {
@@ -31,6 +33,9 @@ pub(super) struct SpaceWaits(Mutex<HashMap<Waiter, (Instant, Instant)>>);
 impl SpaceWaits {
     /// Notes a refusal that may pass, and returns for how long the waiter has been refused.
     pub(super) fn note_refusal(&self, waiter: Waiter) -> Duration {
+        if waiter == Waiter::BlockedQueue {
+            return Duration::MAX;
+        }
         let now = Instant::now();
         let mut waits = self.0.lock();
         waits.retain(|_, (_, last)| now - *last < FORGOTTEN_AFTER);

@@ -88,6 +88,7 @@ impl SuspendedMount {
     ) -> Arc<SharedMount> {
         identity.mount = self.mount;
         let mount = SharedMount::new(host, identity, options);
+        mount.load_stranded();
         mount.restore_files(&self.files);
         *mount.failed_files.lock() = self.failed_files.clone();
         *mount.lost_locks.write() = self.lost_locks.restore();

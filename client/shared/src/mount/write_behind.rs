@@ -10,27 +10,38 @@
 //!
 //! Locks are taken in this order: `changing`, the state of the mount, `state` here, the queue.
 
+mod aside;
+mod blocked;
 mod calls;
+mod export;
+mod frames;
 mod ownership;
 mod parcel;
 mod queue;
 mod sending;
+mod sources;
 mod stranding;
+mod waits;
 
-pub use stranding::STRANDED_PREFIX;
+pub use aside::{ExportedQueue, export_queue, note_tree_exported, stranded_trees};
+pub use export::INCOMPLETE_SUFFIX;
+pub(super) use waits::QueueWait;
 
-use super::{MountIdentity, Result, SharedMount, SharedOptions};
+use super::{MountIdentity, SharedMount, SharedOptions, Subject};
+use crate::blocking;
 use crate::error::SharedError;
 use crate::host::SharedHost;
-use crate::protocol::QueueOrder;
+use crate::protocol::{OwnerAnswer, OwnerQuestion};
 use parking_lot::Mutex;
 use qsfs_fs::filesystem::FileSystem;
 use qsfs_fs::namespace::Ino;
 use queue::Queue;
+use sources::Sources;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
+use stranding::StrandedWork;
 use tokio::sync::Notify;
 
 /// How long a new mount waits to learn whether it may own trees.
@@ -41,8 +52,11 @@ pub(super) struct WriteBehind {
     /// Held while the local filesystem is changed, opened or closed, and while a tree begins to end.
     changing: Mutex<()>,
     state: Mutex<WriteBehindState>,
-    /// Whether `state` has trees. Other mounts pay only for reading this.
+    /// Whether `state` has trees or queued operations. Other mounts pay only for reading this.
     has_trees: AtomicBool,
+    /// Whether queued work has ever been blocked or stranded.
+    has_failed: AtomicBool,
+    sources: Mutex<Sources>,
     /// Wakes the task that sends the queue.
     sendable: Notify,
     /// Wakes the task that gives trees up.
@@ -65,8 +79,17 @@ struct WriteBehindState {
     awaited: u64,
     /// Why the queue cannot be sent, as an errno.
     blocked: Option<i32>,
-    /// Counts how often queued work was stranded.
-    strandings: u64,
+    /// When the leader has last refused the queue, unless all of it has been sent since.
+    refused_at: Option<Duration>,
+    /// The [sources](sources) at the moment at which the queue became blocked.
+    blocked_sources: BTreeSet<Ino>,
+    /// The same for a stranding that has not found out yet which work it concerns.
+    stranding_sources: Option<Arc<BTreeSet<Ino>>>,
+    stranded: Vec<StrandedWork>,
+    /// The calls that wait for the queue.
+    waits: Vec<Weak<QueueWait>>,
+    /// The end of the queue as the volume knows it.
+    announced: u64,
     /// The bytes that may be queued before the limits are looked at again.
     allowance: u64,
     /// How fast the queue has been sent lately, in bytes per second.
@@ -89,6 +112,12 @@ struct Tree {
     queued_at: Duration,
     /// Until when the kernel may have names or attributes in its cache.
     cached_until: Duration,
+    /// When a change has last asked for the tree.
+    recalled_at: Option<Duration>,
+    /// Whether a program here has emptied the root and is removing it, so that blocked work there is of no use.
+    is_removed: bool,
+    /// Whether a change in the tree may have destroyed a [source](sources).
+    may_have_removed_source: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -112,6 +141,9 @@ impl Tree {
             changed_at: Duration::ZERO,
             queued_at: Duration::ZERO,
             cached_until: Duration::ZERO,
+            recalled_at: None,
+            is_removed: false,
+            may_have_removed_source: true,
         }
     }
 
@@ -138,6 +170,10 @@ impl WriteBehindState {
 impl WriteBehind {
     fn is_idle(&self) -> bool {
         !self.has_trees.load(Ordering::Acquire)
+    }
+
+    fn has_failed(&self) -> bool {
+        self.has_failed.load(Ordering::Acquire)
     }
 
     fn add_tree(&self, state: &mut WriteBehindState, root: Ino, tree: Tree) {
@@ -170,16 +206,30 @@ impl SharedMount {
         mut identity: MountIdentity,
         options: SharedOptions,
     ) -> std::io::Result<Arc<Self>> {
-        let left = host.queue_place().map(|place| Queue::recover(&place.queue));
-        let Some(queue) = left.transpose()?.flatten() else {
+        let Some(place) = host.queue_place() else {
             return Ok(Self::new(host, identity, options));
         };
-        identity.mount = queue.writer.mount;
-        let mount = Self::new(host, identity, options);
+        let new = |identity| {
+            let mount = Self::new(host, identity, options);
+            mount.load_stranded();
+            mount
+        };
+        let mut queue = Queue::read(&place.queue)?;
+        let Some(writer) = queue.take_over()? else {
+            // Nobody knows how much of such a queue the volume has.
+            for dir in export_queue(&place.queue, &place.aside)?.trees {
+                let (dir, cause) = (dir.display(), stranding::Cause::Damage);
+                tracing::error!(%dir, "changes that write-behind had queued are stranded, because {cause}");
+            }
+            queue::remove_dir(&place.queue)?;
+            return Ok(new(identity));
+        };
+        identity.mount = writer.mount;
+        let mount = new(identity);
         mount
             .slots
             .last_number
-            .store(queue.writer.first_call, Ordering::Relaxed);
+            .store(writer.first_call, Ordering::Relaxed);
         {
             let state = &mut mount.write_behind.state.lock();
             for (root, last) in queue.last_positions() {
@@ -214,80 +264,62 @@ impl SharedMount {
         queue.map(|queue| queue.backlog()).unwrap_or_default()
     }
 
-    /// Waits until `check` has a result. Fails like any call if the mount is cut off for long.
-    async fn until_queue<T>(
-        &self,
-        mut check: impl FnMut(&mut WriteBehindState) -> Result<Option<T>>,
-    ) -> Result<T> {
-        self.until(|state| {
-            let found = check(&mut self.write_behind.state.lock())?;
-            match found {
-                None => self.try_view(state).map(|_| None),
-                found => Ok(found),
-            }
-        })
-        .await
+    /// Deletes the data that the queue keeps for reads after sending it. Blocking.
+    #[doc(hidden)]
+    pub fn evict_sent_data(&self) {
+        let state = self.write_behind.state.lock();
+        let (queue, done) = (state.queue.clone(), state.done);
+        drop(state);
+        queue.inspect(|queue| queue.trim(done, 0));
     }
 
-    /// Waits until the queue is settled and applied up to this position.
-    async fn until_done(&self, position: u64) -> Result<()> {
-        self.write_behind.hasten(position);
-        self.until_queue(|state| match state.blocked {
-            _ if state.done >= position => Ok(Some(())),
-            Some(errno) => Err(SharedError::Refused(errno)),
-            None => Ok(None),
-        })
-        .await
+    /// Returns the files without a name that have queued changes. Blocking.
+    pub(super) fn queued_orphans(&self, replica: &FileSystem) -> Vec<Ino> {
+        let Some(queue) = self.write_behind.state.lock().pending().cloned() else {
+            return Vec::new();
+        };
+        let mut orphans = replica.namespace().orphans().unwrap_or_default();
+        orphans.retain(|ino| queue.last_change(Subject::File(*ino)) > 0);
+        orphans
     }
 
-    /// Returns the position of the newest queued operation, or 0 if there can be none.
-    pub(super) fn queue_end(&self) -> u64 {
-        match self.write_behind.is_idle() {
-            true => 0,
-            false => self.write_behind.state.lock().end(),
-        }
-    }
-
-    /// Waits until all that is queued so far is settled. Fails if some of it is stranded meanwhile.
-    pub(super) async fn drain_queue(&self) -> Result<()> {
-        if self.write_behind.is_idle() {
-            return Ok(());
-        }
-        let strandings = || self.write_behind.state.lock().strandings;
-        let before = strandings();
-        self.until_done(self.queue_end()).await?;
-        match strandings() == before {
-            true => Ok(()),
-            false => Err(SharedError::Unavailable(stranding::STRANDED.to_owned())),
-        }
-    }
-
-    /// Waits until a call can be sent right behind the queue up to this position, and returns what the leader must do
-    /// before that call.
-    pub(super) async fn order_behind(
-        &self,
-        position: u64,
-        may_free_space: bool,
-    ) -> Result<Option<QueueOrder>> {
-        if self.write_behind.is_idle() {
-            return Ok(None);
-        }
-        self.write_behind.hasten(position);
-        let now = self.host.now();
-        self.until_queue(|state| {
-            let position = match state.blocked {
-                _ if state.done >= position => 0,
-                Some(_) if may_free_space => 0,
-                Some(errno) => return Err(SharedError::Refused(errno)),
-                None if state.sent >= position => position,
-                None => return Ok(None),
+    /// Tells a reader what this mount has queued for an inode of its trees, or for a name there.
+    pub(super) fn answer_question(&self, question: &OwnerQuestion) -> OwnerAnswer {
+        let OwnerQuestion { ino, name } = question;
+        let Some(root) = self.root_of(*ino) else {
+            return OwnerAnswer::default();
+        };
+        let (queue, local, tree_position, is_blocked) = {
+            let state = self.write_behind.state.lock();
+            let Some(tree) = state.trees.get(&root) else {
+                return OwnerAnswer::default();
             };
-            let is_released = |tree: &Tree| tree.can_be_released(position.max(state.done), now);
-            let released = state.trees.iter().filter(|(_, tree)| is_released(tree));
-            let released: Vec<_> = released.map(|(root, _)| *root).collect();
-            let is_needed = position > 0 || !released.is_empty();
-            Ok(Some(is_needed.then_some(QueueOrder { position, released })))
-        })
-        .await
+            let local = state
+                .filesystem
+                .clone()
+                .filter(|_| tree.stage != Stage::Absent);
+            let last = if tree.last > state.done { tree.last } else { 0 };
+            (state.queue.clone(), local, last, state.blocked.is_some())
+        };
+        let attributes = local.and_then(|local| {
+            blocking(|| match name.as_deref() {
+                None => local.getattr(*ino).ok(),
+                // Only the replica knows what lies above a tree.
+                Some(b"..") => None,
+                Some(name) => local.lookup(*ino, name).ok()?,
+            })
+        });
+        let last_change = |subject| queue.as_ref().map_or(0, |queue| queue.last_change(subject));
+        let position = match name {
+            Some(name) => last_change(Subject::Name(*ino, name)),
+            None => last_change(Subject::File(*ino)).max(last_change(Subject::Listing(*ino))),
+        };
+        OwnerAnswer {
+            // The operations of a stranded tree stay in the queue for a while.
+            position: position.min(tree_position),
+            tree_position,
+            attributes,
+            is_blocked,
+        }
     }
 }

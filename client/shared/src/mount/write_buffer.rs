@@ -122,7 +122,7 @@ impl WriteBuffer {
         } = write;
         let start = range.offset.unwrap_or(self.end.max(size));
         self.end = self.end.max(start + u64::from(range.bytes));
-        let written_at = Time::now();
+        let written_at = Time::for_files();
         let Some(batch) = &mut self.open else {
             self.open = Some(Batch {
                 ranges: vec![range],

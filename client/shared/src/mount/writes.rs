@@ -427,7 +427,15 @@ impl SharedMount {
         self.flush(handle).await?;
         self.settle_answered().await?;
         // Queued writes may have been stranded meanwhile.
-        handle.witness.check()
+        handle.witness.check()?;
+        self.check_not_stranded(handle.ino())
+    }
+
+    /// Implements `fsync` of a directory.
+    #[doc(hidden)]
+    pub async fn sync_directory(&self, directory: Ino) -> Result<()> {
+        self.settle_answered().await?;
+        self.check_not_stranded(directory)
     }
 }
 

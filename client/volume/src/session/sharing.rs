@@ -26,6 +26,12 @@ impl Session {
         self.shared.get()?.upgrade()
     }
 
+    pub(crate) fn set_shared_mount(&self, mount: &Arc<SharedMount>) {
+        for known in [&self.shared, &self.stranded.shared] {
+            known.get_or_init(|| Arc::downgrade(mount));
+        }
+    }
+
     pub(crate) const fn holder_id(&self) -> ClientId {
         self.terms.holder_id
     }

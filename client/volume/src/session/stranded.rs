@@ -13,9 +13,10 @@ use qsfs_fs::namespace::WriterTerm;
 use qsfs_proto::api::{MetadError, StrandedData};
 use qsfs_proto::clock::now_ms;
 use qsfs_proto::ticks::next_tick;
+use qsfs_shared::SharedMount;
 use qsfs_zstor::id::ClientId;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 use tokio::sync::Mutex;
 use tokio::task::block_in_place;
@@ -46,6 +47,8 @@ pub(super) struct StrandedReporter {
     awaits_term: AtomicBool,
     /// Held while copies are deleted.
     removing: parking_lot::Mutex<()>,
+    /// Set if this is a shared mount, which may have a queue of write-behind.
+    pub(super) shared: OnceLock<Weak<SharedMount>>,
 }
 
 impl StrandedReporter {
@@ -69,6 +72,7 @@ impl StrandedReporter {
             begun: Instant::now(),
             awaits_term: awaits_term.into(),
             removing: parking_lot::Mutex::default(),
+            shared: OnceLock::new(),
         })
     }
 
@@ -154,6 +158,16 @@ impl StrandedReporter {
         };
         if is_undecided && self.awaits_term() {
             return Ok(Reported::Unknown);
+        }
+        let shared = self.shared.get().and_then(Weak::upgrade);
+        let queued = shared.map(|mount| mount.queue_backlog());
+        let is_queue_behind = match queued {
+            Some((bytes, age)) => bytes > 0 && age >= window,
+            // The mount has not begun to send what a former process has left.
+            None => stranded::queued::has_queue(dir),
+        };
+        if aside.is_none() && is_queue_behind {
+            return Ok(Reported::Known(Some(stranded::queued::describe_queue(dir))));
         }
         if aside.is_some() || store.unpushed_journals().is_empty() {
             return Ok(Reported::Known(aside));

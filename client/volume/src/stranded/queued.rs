@@ -1,29 +1,47 @@
 //! What a shared mount with write-behind leaves in its state directory.
 
+use crate::lease;
 use crate::store::layout::StateDir;
-use qsfs_shared::internal::STRANDED_PREFIX;
-use std::path::{Path, PathBuf};
+use qsfs_proto::api::StrandedData;
+use qsfs_zstor::id::Epoch;
+use std::path::PathBuf;
 
-fn entries(dir: &Path) -> impl Iterator<Item = PathBuf> + use<> {
-    std::fs::read_dir(dir)
-        .into_iter()
-        .flatten()
-        .flatten()
-        .map(|entry| entry.path())
+/// Returns the size of the queue's files, if there is a queue. They may also have changes that were sent.
+pub fn queue_bytes(dir: &StateDir) -> Option<u64> {
+    let entries = std::fs::read_dir(dir.write_behind()).ok()?.flatten();
+    let files =
+        entries.filter_map(|entry| entry.metadata().ok().filter(std::fs::Metadata::is_file));
+    files.map(|file| file.len()).reduce(u64::saturating_add)
+}
+
+/// Returns the directory of the queue.
+pub fn queue_dir(dir: &StateDir) -> PathBuf {
+    dir.write_behind()
 }
 
 /// Whether a mount has left a queue, which the next shared mount sends.
 pub(crate) fn has_queue(dir: &StateDir) -> bool {
-    entries(&dir.write_behind()).any(|path| path.is_file())
+    queue_bytes(dir).is_some()
+}
+
+/// Returns the report about a queue. It names this process, because metad hides it while that is a running mount.
+pub(crate) fn describe_queue(dir: &StateDir) -> StrandedData {
+    StrandedData {
+        host: lease::holder(),
+        ..super::describe(dir, Epoch::default(), false)
+    }
 }
 
 /// Returns the directories with the files whose queued changes are stranded.
 pub fn stranded_trees(dir: &StateDir) -> Vec<PathBuf> {
-    let is_tree = |path: &PathBuf| {
-        path.file_name()
-            .is_some_and(|name| name.to_string_lossy().starts_with(STRANDED_PREFIX))
-    };
-    let mut trees: Vec<_> = entries(&dir.aside()).filter(is_tree).collect();
-    trees.sort();
+    let trees = qsfs_shared::internal::stranded_trees(&dir.aside());
+    trees.into_iter().map(|(tree, _)| tree).collect()
+}
+
+/// Returns those of them that the user has not exported.
+pub fn unexported_trees(dir: &StateDir) -> Vec<PathBuf> {
+    let trees = qsfs_shared::internal::stranded_trees(&dir.aside()).into_iter();
     trees
+        .filter_map(|(tree, is_exported)| (!is_exported).then_some(tree))
+        .collect()
 }

@@ -6,16 +6,17 @@ use super::{DetachError, Frontend};
 use crate::access_keys::AccessKeyAction;
 use crate::backlog::WaitLimit;
 use crate::control::server::{Handler, Refusal};
-use crate::control::{Answer, BUSY, Progress, Request};
+use crate::control::{Answer, BUSY, Progress, Request, STRANDED};
 use crate::error::MountError;
 use crate::pins::{PinError, Pins};
 use crate::push::SettleError;
 use crate::session::{Session, SyncError, snapshot_error};
+use crate::stranded::queued::unexported_trees;
 use async_trait::async_trait;
 use qsfs_fs::filesystem::FsError;
 use qsfs_fs::namespace::ApplyError;
 use qsfs_proto::ErrorKind;
-use qsfs_shared::SharedMount;
+use qsfs_shared::{SharedError, SharedMount};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -48,9 +49,12 @@ impl Handler for ControlHandler {
         progress: mpsc::Sender<Progress>,
     ) -> Result<Answer, Refusal> {
         let shared = self.session.shared_mount();
-        let Some(mount) = shared.filter(|_| !matches!(request, Request::Unmount { .. })) else {
+        let Some(mount) = shared else {
             return self.handle_here(request, progress).await;
         };
+        if let Request::Unmount { timeout_ms } = request {
+            return self.unmount_shared(&mount, timeout_ms, progress).await;
+        }
         // A request must not keep a session alive that is to be replaced.
         tokio::select! {
             biased;
@@ -70,20 +74,80 @@ impl ControlHandler {
         match commands::reads(&request) {
             Reads::Nothing => {}
             Reads::OwnChanges => mount.settle_answered().await.map_err(failed)?,
-            Reads::AllChanges => commands::with_progress(mount, &progress, mount.recall_all())
+            Reads::AllChanges => {
+                commands::with_progress(mount, &progress, mount.catch_up_with_all())
+                    .await
+                    .map(drop)
+                    .map_err(failed)?
+            }
+            Reads::ReleasedTrees => commands::with_progress(mount, &progress, mount.recall_all())
                 .await
                 .map_err(failed)?,
         }
         if !commands::needs_leader(&request) {
             return self.handle_here(request, progress).await;
         }
-        if !mount.leads() {
-            return commands::send(mount, &request, progress).await;
+        if let Err(error) = commands::with_progress(mount, &progress, mount.flush_all()).await
+            && commands::follows_changes(&request)
+        {
+            return Err(unsent(mount, &error));
         }
-        mount.flush_all().await.map_err(failed)?;
-        let answer = self.handle_here(request, progress).await?;
-        mount.settle().await.map_err(failed)?;
-        Ok(answer)
+        let is_sync = matches!(request, Request::Sync { .. });
+        let answer = if mount.leads() {
+            let answer = self.handle_here(request, progress).await?;
+            mount.settle().await.map_err(failed)?;
+            answer
+        } else {
+            commands::send(mount, &request, progress).await?
+        };
+        match self.stranded().filter(|_| is_sync) {
+            Some(refusal) => Err(refusal),
+            None => Ok(answer),
+        }
+    }
+
+    /// A refusal makes `qsfs umount` unmount by itself, and fail.
+    async fn unmount_shared(
+        &self,
+        mount: &Arc<SharedMount>,
+        timeout_ms: Option<u64>,
+        progress: mpsc::Sender<Progress>,
+    ) -> Result<Answer, Refusal> {
+        // Without a queue, even a mount that is cut off ends at once.
+        if mount.queue_backlog().0 > 0 {
+            let limit = timeout_ms.map_or(TIMEOUT_MAX, Duration::from_millis);
+            let sending = commands::with_progress(mount, &progress, mount.settle_answered());
+            let sent = tokio::select! {
+                sent = tokio::time::timeout(limit, sending) => sent,
+                () = self.session.until_stopped() => return Err(failed("the mount ends or recovers")),
+            };
+            let late = "the changes that --write-behind has queued are not sent yet";
+            let sent = sent.map_err(|_| Refusal::new("DEADLINE", ErrorKind::Other, late))?;
+            sent.map_err(|error| unsent(mount, &error))?;
+        }
+        let Some(refusal) = self.stranded() else {
+            return self
+                .handle_here(Request::Unmount { timeout_ms }, progress)
+                .await;
+        };
+        match self.sync(timeout_ms, true, progress).await {
+            Err(unpushed) if unpushed.code != "READ_ONLY" => Err(unpushed),
+            _ => Err(refusal),
+        }
+    }
+
+    /// Returns the refusal to confirm all changes, if some are stranded and the user has not dealt with them.
+    fn stranded(&self) -> Option<Refusal> {
+        let dir = self.session.local().dir();
+        let tree = unexported_trees(dir).into_iter().next()?;
+        let text = format!(
+            "the volume lacks changes that --write-behind could not send, for example those in {}; get them with \
+             `qsfs cache export --state-dir {root} --to DIR`, or give them up with `qsfs cache discard --state-dir \
+             {root}`",
+            tree.display(),
+            root = dir.root().display()
+        );
+        Some(Refusal::new(STRANDED, ErrorKind::Other, text))
     }
 
     /// Answers a request without asking the leader of shared mounts.
@@ -256,6 +320,14 @@ impl From<PinError> for Refusal {
             _ => "FAILED",
         };
         Self::new(code, error.kind(), error)
+    }
+}
+
+/// Returns the refusal of a request that has waited in vain for the changes of its mount.
+fn unsent(mount: &SharedMount, error: &SharedError) -> Refusal {
+    match mount.report().problem {
+        problem if problem.is_empty() => failed(error),
+        problem => failed(problem),
     }
 }
 

@@ -193,7 +193,7 @@ impl SharedVolume {
         session.change_limits(&self.options.limits);
         session.command_limits(&self.commanded_limits);
         session.cache().set_max_age(self.options.cache_max_age);
-        let _ = session.shared.set(Arc::downgrade(&self.mount));
+        session.set_shared_mount(&self.mount);
         let identity = services.identity.clone();
         let handler = current.volume.serve(
             services,

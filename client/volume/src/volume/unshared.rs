@@ -45,7 +45,7 @@ impl UnsharedFile {
     ) -> Result<bool, FsError> {
         // Each attempt checks the write period again and uses the current time, because a write may wait for minutes.
         self.check_period(filesystem)?;
-        let now = Time::now();
+        let now = Time::for_files();
         filesystem.write(
             self.ino,
             offset,

@@ -161,7 +161,12 @@ pub(super) trait MountKind: Sized + Send + Sync + 'static {
     }
 
     /// Syncs an open file, or a directory if there is no handle.
-    fn sync(&self, serving: Serving<'_, Self, ReplyEmpty>, handle: Option<FileHandle>);
+    fn sync(
+        &self,
+        serving: Serving<'_, Self, ReplyEmpty>,
+        file: INodeNo,
+        handle: Option<FileHandle>,
+    );
 
     /// Called for every `close`. After ENOSYS, which it treats as success, the kernel stops sending the request.
     fn flush(

@@ -227,6 +227,7 @@ impl MountKind for Shared {
     fn forget(&self, node: INodeNo, lookups: u64) {
         self.directories.lock().forget(NodeId(node.0), lookups);
         self.parts.opened.forget(node.0);
+        self.mount.forget(Self::ino(node));
     }
 
     async fn attributes(&self, node: INodeNo, thread: u32) -> Outcome<(Attributes, Duration)> {
@@ -384,10 +385,17 @@ impl MountKind for Shared {
         );
     }
 
-    fn sync(&self, serving: Serving<'_, Self, ReplyEmpty>, handle: Option<fuser::FileHandle>) {
+    fn sync(
+        &self,
+        serving: Serving<'_, Self, ReplyEmpty>,
+        file: INodeNo,
+        handle: Option<fuser::FileHandle>,
+    ) {
         match handle.map(|handle| self.handle(handle)) {
             Some(handle) => serving.done(async move |kind| kind.mount.sync(&*handle?).await),
-            None => serving.done(async |kind| kind.mount.settle_answered().await),
+            None => {
+                serving.done(async move |kind| kind.mount.sync_directory(Self::ino(file)).await)
+            }
         }
     }
 

@@ -382,7 +382,12 @@ impl MountKind for Unshared {
         }
     }
 
-    fn sync(&self, serving: Serving<'_, Self, ReplyEmpty>, handle: Option<FileHandle>) {
+    fn sync(
+        &self,
+        serving: Serving<'_, Self, ReplyEmpty>,
+        _file: INodeNo,
+        handle: Option<FileHandle>,
+    ) {
         // An interrupted sync that ends a write fails with EIO. EINTR would tell the program that nothing was written,
         // and the program would append its data once more.
         let (kind, errno) = match handle

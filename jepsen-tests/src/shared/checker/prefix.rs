@@ -1,8 +1,9 @@
 //! Checks what other machines see of the trees that mounts with write-behind fill.
 //!
 //! A *job* makes a directory, and then works in rounds. Each round creates a file and appends its number to a log.
-//! After one round, the job makes a marker outside of the directory. A *look* reads the marker, the log and the files,
-//! in this order. So whatever it finds first, it must also find all that the job had done before.
+//! After one round, the job makes a marker outside of the directory. In the end it removes a *source* that it has read
+//! at first, as `cp -r old new && rm -r old` does, and syncs the directory. A *look* reads the marker, the log and the
+//! files, in this order. So whatever it finds first, it must also find all that the job had done before.
 
 use super::{SharedRule, SharedViolation};
 use std::collections::BTreeSet;
@@ -17,6 +18,14 @@ pub(in crate::shared) struct Job {
     pub(in crate::shared) synced: u64,
     /// The round after which the marker is made.
     pub(in crate::shared) marked: u64,
+    /// Whether the call for the marker began before any fault, and so has waited behind the work before it.
+    pub(in crate::shared) is_marked_before_fault: bool,
+    /// Whether it removes files that it has read, and so is stranded together with earlier work of its machine.
+    pub(in crate::shared) removes: bool,
+    pub(in crate::shared) has_removed_source: bool,
+    pub(in crate::shared) has_synced_directory: bool,
+    /// Whether the user has exported stranded work of its machine. Calls after that promise nothing about such work.
+    pub(in crate::shared) is_exported: bool,
     pub(in crate::shared) has_failed: bool,
     /// Whether another machine has tried to change the directory.
     pub(in crate::shared) is_touched: bool,
@@ -46,6 +55,8 @@ pub(in crate::shared) struct Look {
     pub(in crate::shared) before: Job,
     pub(in crate::shared) has_marker: bool,
     pub(in crate::shared) log: Vec<u64>,
+    /// The rounds whose files exist.
+    pub(in crate::shared) names: BTreeSet<u64>,
     /// The rounds whose files are complete.
     pub(in crate::shared) files: BTreeSet<u64>,
 }
@@ -53,8 +64,29 @@ pub(in crate::shared) struct Look {
 fn check_job(job: &Job) -> Result<(), &'static str> {
     if job.has_failed && !job.had_fault {
         Err("no fault of its machine explains the failure of this job")
-    } else if job.stranded.is_some() && !(job.had_fault && job.is_touched) {
+    } else if job.stranded.is_some() && !(job.had_fault && (job.is_touched || job.removes)) {
         Err("work is stranded, although its machine had no fault or nobody has touched its tree")
+    } else {
+        Ok(())
+    }
+}
+
+fn check_stranded(look: &Look, job: &Job, stranded: &BTreeSet<u64>) -> Result<(), &'static str> {
+    let is_logged = |rounds| (1..=rounds).all(|round| look.log.contains(&round));
+    let is_kept = |round| look.files.contains(&round) || stranded.contains(&round);
+    if !job.was_killed && !(1..=job.returned).all(is_kept) {
+        Err("a file is neither in the volume nor stranded data")
+    } else if look.has_marker && job.is_marked_before_fault && !is_logged(job.marked) {
+        Err("a change has taken effect although the work before it is stranded")
+    } else if job.has_removed_source && !(1..=job.returned).all(|round| look.files.contains(&round))
+    {
+        Err("the source was removed although its copy is stranded")
+    } else if !is_logged(job.synced) {
+        Err("fsync of a file has confirmed stranded work")
+    } else if job.has_synced_directory
+        && !(1..=job.returned).all(|round| look.names.contains(&round))
+    {
+        Err("fsync of a directory has confirmed stranded work")
     } else {
         Ok(())
     }
@@ -63,13 +95,10 @@ fn check_job(job: &Job) -> Result<(), &'static str> {
 fn check_look(look: &Look, job: &Job) -> Result<(), &'static str> {
     let is_seen = |rounds: u64| look.log.len() as u64 >= rounds;
     if let Some(stranded) = &job.stranded {
-        let is_kept = |round| look.files.contains(&round) || stranded.contains(&round);
-        let is_whole = look.occasion != Occasion::AtTheEnd
-            || job.was_killed
-            || (1..=job.returned).all(is_kept);
-        return is_whole
-            .then_some(())
-            .ok_or("a file is neither in the volume nor stranded data");
+        return match look.occasion {
+            Occasion::AtTheEnd => check_stranded(look, job, stranded),
+            _ => Ok(()),
+        };
     }
     if !look.log.iter().copied().eq(1..=look.log.len() as u64) {
         Err("the log is no prefix of what was appended")
@@ -79,6 +108,8 @@ fn check_look(look: &Look, job: &Job) -> Result<(), &'static str> {
         Err("a later change outside of the tree has overtaken the queue")
     } else if !is_seen(look.before.synced) {
         Err("synced work is missing")
+    } else if !job.had_fault && !is_seen(look.before.returned) {
+        Err("a reader has taken a part of the work for the whole")
     } else if look.occasion != Occasion::AnyTime
         && !job.was_killed
         && !is_seen(look.before.returned)
@@ -111,15 +142,32 @@ pub(in crate::shared) fn check(jobs: &[Job], looks: &[Look]) -> Vec<SharedViolat
 mod tests {
     use super::*;
 
+    fn strand_last_round<'a>(job: &'a mut Job, look: &mut Look) -> &'a mut Job {
+        (job.is_touched, job.stranded) = (true, Some([3].into()));
+        look.occasion = Occasion::AtTheEnd;
+        job
+    }
+
     #[test]
     fn each_kind_of_loss_is_noticed() {
-        let damages: [fn(&mut Job, &mut Look); 8] = [
-            |job, _| job.has_failed = true,
-            |job, _| (job.had_fault, job.stranded) = (true, Some([3].into())),
+        let damages: [fn(&mut Job, &mut Look); 13] = [
+            |job, look| {
+                (job.had_fault, job.has_failed) = (false, true);
+                look.before.returned = 2;
+            },
+            |job, _| job.stranded = Some([3].into()),
             |_, look| look.log.push(2),
             |_, look| look.files.clear(),
             |job, _| job.marked = 3,
             |_, look| look.before.synced = 3,
+            |job, look| (job.had_fault, look.before.returned) = (false, 3),
+            |job, look| strand_last_round(job, look).has_removed_source = true,
+            |job, look| strand_last_round(job, look).has_synced_directory = true,
+            |job, look| strand_last_round(job, look).synced = 3,
+            |job, look| {
+                let job = strand_last_round(job, look);
+                (job.marked, job.is_marked_before_fault) = (3, true);
+            },
             |_, look| look.occasion = Occasion::AfterChange,
             |job, look| {
                 (job.had_fault, job.is_touched, job.stranded) = (true, true, Some([].into()));
@@ -131,6 +179,7 @@ mod tests {
                 returned: 3,
                 synced: 1,
                 marked: 2,
+                had_fault: true,
                 ..Job::default()
             };
             let mut look = Look {
@@ -139,6 +188,7 @@ mod tests {
                 before: job.clone(),
                 has_marker: true,
                 log: vec![1, 2],
+                names: [1, 2].into(),
                 files: [1, 2].into(),
             };
             assert_eq!(check(&[job.clone()], &[look.clone()]), []);

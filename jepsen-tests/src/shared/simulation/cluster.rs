@@ -73,6 +73,8 @@ pub(super) struct ClusterModel {
     pub(super) datafiles: BTreeMap<DatafileId, Vec<u8>>,
     /// The datafiles that can be fetched from the backends.
     pub(super) committed: BTreeSet<DatafileId>,
+    /// What all files together may take. Only the leader finds out that a write does not fit.
+    pub(super) file_bytes_max: Option<u64>,
 }
 
 impl ClusterModel {

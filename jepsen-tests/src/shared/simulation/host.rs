@@ -115,7 +115,9 @@ impl SimulatedHost {
 
     async fn recover(&self, dir: PathBuf) -> Arc<HostSession> {
         let local = Arc::default();
+        let namespace = Arc::new(Namespace::open(&dir).expect("the directory is writable"));
         let store = SimulatedStore {
+            namespace: Arc::clone(&namespace),
             access: Arc::clone(&self.access),
             local: Arc::clone(&local),
         };
@@ -123,7 +125,6 @@ impl SimulatedHost {
             read_only: true,
             ..FileSystemOptions::default()
         };
-        let namespace = Arc::new(Namespace::open(&dir).expect("the directory is writable"));
         let filesystem = FileSystem::new(namespace, Arc::new(store), options, Caller::current());
         let session = HostSession {
             filesystem: Arc::new(filesystem.expect("a follower changes nothing")),

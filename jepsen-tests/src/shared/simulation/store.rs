@@ -4,6 +4,7 @@ use super::cluster::ClusterAccess;
 use bytes::Bytes;
 use futures::future::{BoxFuture, FutureExt};
 use parking_lot::Mutex;
+use qsfs_fs::namespace::Namespace;
 use qsfs_fs::store_api::{Capacity, DataExtent, Store, StoreError};
 use qsfs_zstor::id::DatafileId;
 use std::collections::BTreeMap;
@@ -29,6 +30,7 @@ impl LocalContents {
 pub(super) struct SimulatedStore {
     pub(super) access: Arc<ClusterAccess>,
     pub(super) local: Arc<Mutex<LocalContents>>,
+    pub(super) namespace: Arc<Namespace>,
 }
 
 pub(super) fn to_index(number: u64) -> usize {
@@ -37,6 +39,10 @@ pub(super) fn to_index(number: u64) -> usize {
 
 impl Store for SimulatedStore {
     fn append_data(&self, data: &[u8]) -> Result<Vec<DataExtent>, StoreError> {
+        let file_bytes_max = self.access.world.cluster.lock().file_bytes_max;
+        if file_bytes_max.is_some_and(|max| self.namespace.file_bytes() + data.len() as u64 > max) {
+            return Err(StoreError::VolumeFull("the simulated backends are full"));
+        }
         let mut local = self.local.lock();
         let datafiles = &mut self.access.world.cluster.lock().datafiles;
         let datafile = *local

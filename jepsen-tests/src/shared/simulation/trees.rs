@@ -4,9 +4,9 @@
 use super::cluster::MountWorld;
 use super::program::SimulatedKernel;
 use crate::shared::checker::prefix::{Job, Look, Occasion};
-use qsfs_fs::filesystem::Caller;
+use qsfs_fs::filesystem::{AttributeChange, Caller};
 use qsfs_fs::namespace::Ino;
-use qsfs_shared::{NewFile, SharedError};
+use qsfs_shared::{Change, NewFile, SharedError};
 use rand::Rng;
 use rand::rngs::StdRng;
 use std::collections::BTreeSet;
@@ -44,6 +44,12 @@ impl TreeHistory {
         }
     }
 
+    pub(super) fn note_export(&mut self, machine: usize) {
+        for job in self.jobs.iter_mut().filter(|job| job.machine == machine) {
+            job.is_exported = true;
+        }
+    }
+
     /// Finds the stranded data of all jobs. Each machine has a directory below `dir`.
     pub(super) fn read_stranded(&mut self, dir: &Path) {
         for (number, job) in self.jobs.iter_mut().enumerate() {
@@ -72,6 +78,10 @@ fn directory_name(job: usize) -> String {
 
 fn marker_name(job: usize) -> String {
     format!("marker-{job}")
+}
+
+fn source_name(job: usize) -> String {
+    format!("source-{job}")
 }
 
 fn contents(round: u64) -> Vec<u8> {
@@ -113,6 +123,7 @@ impl TreeProgram {
                     machine: self.machine,
                     marked,
                     had_fault,
+                    removes: self.rng.random_bool(0.3),
                     ..Job::default()
                 });
                 trees.running.insert(trees.jobs.len() - 1);
@@ -137,6 +148,21 @@ impl TreeProgram {
             mode: (libc::S_IFREG | 0o644).into(),
             rdev: 0,
         };
+        let unlink = async |parent, name: String| {
+            let name = name.into_bytes();
+            kernel
+                .mount
+                .change(Change::Unlink { parent, name }, Caller::current(), None)
+                .await
+        };
+        let read = async |ino| {
+            let handle = kernel.mount.open(ino, libc::O_RDONLY).await?;
+            kernel
+                .read_all(&handle)
+                .await
+                .and(kernel.close(handle).await)
+        };
+        read(create(Ino::ROOT, source_name(number), file()).await?).await?;
         let directory = create(
             Ino::ROOT,
             directory_name(number),
@@ -149,18 +175,46 @@ impl TreeProgram {
             kernel.write_file(ino, Some(0), &contents(round)).await?;
             kernel.write_file(log, None, &round.to_le_bytes()).await?;
             self.job(number, |job| job.returned = round);
+            let is_read = self.job(number, |job| job.removes);
+            if is_read || round % 4 == 0 {
+                let temporary = create(directory, "temporary".to_owned(), file()).await?;
+                if is_read {
+                    read(temporary).await?;
+                }
+                unlink(directory, "temporary".to_owned()).await?;
+            }
             if round == marked {
+                self.job(number, |job| job.is_marked_before_fault = !job.had_fault);
                 create(Ino::ROOT, marker_name(number), file()).await?;
             }
             if self.rng.random_bool(0.1) {
                 let handle = kernel.mount.open(log, libc::O_RDONLY).await?;
                 let synced = kernel.mount.sync(&handle).await;
                 synced.and(kernel.close(handle).await)?;
-                self.job(number, |job| job.synced = round);
+                self.note_synced(number, round);
             }
             sleep(Duration::from_millis(self.rng.random_range(1..40))).await;
         }
-        Ok(())
+        // Like `rm -r`, the job goes on after a failure.
+        let removed = unlink(Ino::ROOT, source_name(number)).await;
+        let removed = match removed {
+            Err(_) => unlink(Ino::ROOT, source_name(number)).await,
+            removed => removed,
+        };
+        self.job(number, |job| {
+            job.has_removed_source = removed.is_ok() && !job.is_exported
+        });
+        if kernel.mount.sync_directory(directory).await.is_ok() {
+            self.job(number, |job| job.has_synced_directory = !job.is_exported);
+        }
+        removed.map(drop)
+    }
+
+    /// Once the user has exported stranded work, `fsync` no longer covers it.
+    fn note_synced(&self, number: usize, round: u64) {
+        self.job(number, |job| {
+            job.synced = if job.is_exported { job.synced } else { round }
+        });
     }
 
     /// Looks into the directories of other machines. With `changes`, it appends to their logs first.
@@ -193,7 +247,37 @@ impl TreeProgram {
     pub(super) async fn look_at_the_end(self) -> Result<()> {
         let count = self.world.trees.lock().jobs.len();
         for number in 0..count {
-            self.look(number, Occasion::AtTheEnd).await?;
+            match self.look(number, Occasion::AtTheEnd).await {
+                // A change accepts what a killed owner has sent.
+                Err(error)
+                    if error.errno() == libc::EBUSY && self.job(number, |job| job.was_killed) =>
+                {
+                    self.change_all_files(number).await?;
+                    self.look(number, Occasion::AtTheEnd).await?;
+                }
+                looked => looked?,
+            }
+        }
+        Ok(())
+    }
+
+    /// After a recall of the directory of a job, each new file in it is a tree of its own.
+    async fn change_all_files(&self, number: usize) -> Result<()> {
+        let directory = self.find(Some(Ino::ROOT), &directory_name(number)).await?;
+        let change = AttributeChange {
+            mode: Some(0o600),
+            ..AttributeChange::default()
+        };
+        for name in (1..=ROUNDS_MAX)
+            .map(|round| round.to_string())
+            .chain(["log".to_owned()])
+        {
+            if let Some(file) = self.find(directory, &name).await? {
+                let mount = &self.kernel.mount;
+                mount
+                    .setattr((file, change), Caller::current(), None)
+                    .await?;
+            }
         }
         Ok(())
     }
@@ -244,8 +328,12 @@ impl TreeProgram {
             .chunks(8)
             .map(|record| record.try_into().map_or(u64::MAX, u64::from_le_bytes));
         let log = records.filter(|round| *round != FOREIGN).collect();
-        let mut files = BTreeSet::new();
+        let (mut names, mut files) = (BTreeSet::new(), BTreeSet::new());
         for round in 1..=ROUNDS_MAX {
+            if self.find(directory, &round.to_string()).await?.is_none() {
+                continue;
+            }
+            names.insert(round);
             if self.read(directory, &round.to_string()).await? == contents(round) {
                 files.insert(round);
             }
@@ -256,6 +344,7 @@ impl TreeProgram {
             before,
             has_marker,
             log,
+            names,
             files,
         });
         Ok(())

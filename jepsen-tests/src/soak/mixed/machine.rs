@@ -23,6 +23,8 @@ pub(super) enum MountMode {
     Standby,
     Shared,
     WriteBehind,
+    /// With write-behind, and never as the leading mount.
+    Laptop,
     Follower,
     Snapshot,
     /// The retained state with this number.
@@ -126,6 +128,7 @@ impl SoakMachine {
             MountMode::Standby => &["-f", "--standby"],
             MountMode::Shared => &["-f", "--shared"],
             MountMode::WriteBehind => &["-f", "-o", "shared,write_behind"],
+            MountMode::Laptop => &["-f", "-o", "shared,write_behind,never_lead"],
             MountMode::Follower => &["-f", "-o", "ro"],
             MountMode::OfflineWriter => &["-f", "-o", "allow_offline"],
             MountMode::OfflineFollower => &["-f", "-o", "ro,allow_offline"],

@@ -2,6 +2,7 @@
 //!
 //! What they have written becomes part of the model, so all later events must keep it.
 
+mod unsent;
 mod writers;
 
 use super::checks::compare_state;
@@ -41,6 +42,7 @@ impl MixedSoak {
         self.mount_missing_shared()?;
         self.move_directories_and_sleep()?;
         self.write_behind()?;
+        self.fail_queued_work()?;
         self.snapshot_without_leading()?;
         for machine in &self.machines[WRITERS] {
             compare_state(&machine.dir, &self.volume.model)
@@ -52,8 +54,7 @@ impl MixedSoak {
         self.unmount_writers();
         let other = self.choose_other();
         let next = self.choose(&[self.writer, other]);
-        self.mount(next, MountMode::Plain)?;
-        self.expect_writer(next)?;
+        self.take_over_from_lost_owner(next)?;
         self.expect_no_loss()
     }
 

@@ -2,20 +2,23 @@
 
 use super::Stage;
 use super::ownership::CACHE_TIME;
+use super::parcel::announcement;
 use crate::blocking;
 use crate::change::Change;
 use crate::error::SharedError;
 use crate::host::AtRiskLimit;
 use crate::mount::calls::PreparedCall;
+use crate::mount::catching_up::Need;
 use crate::mount::contact::View;
 use crate::mount::link::Link;
 use crate::mount::programs::calling_thread;
 use crate::mount::space_waits::Waiter;
 use crate::mount::{FileHandle, Result, SharedMount, Subject, WriteMode};
 use crate::protocol::Call;
-use qsfs_fs::filesystem::{Caller, FileSystem, FsError};
+use qsfs_fs::filesystem::{AttributeChange, Caller, FileSystem, FsError};
 use qsfs_fs::internal::Owners;
-use qsfs_fs::namespace::{Ino, Time};
+use qsfs_fs::namespace::{Ino, Operation, Time};
+use qsfs_fs::store_api::Store as _;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -31,7 +34,7 @@ const QUEUED_BYTES_MAX: u64 = 8 << 30;
 const SLOWEST_BYTES_PER_S: u64 = 250_000;
 /// A tree gets at most this many inode numbers at once, because those that it does not use are lost.
 const RESERVED_INODES_MAX: u32 = 1 << 20;
-/// A shorter copy from elsewhere is made by reading and writing. For a longer one, the tree is given up, so that the
+/// A shorter copy is made by reading and writing. For a longer one, the tree is given up, so that the
 /// leader can share the bytes.
 const COPIED_BYTES_MAX: u64 = 64 << 20;
 
@@ -42,7 +45,7 @@ pub(in crate::mount) struct OwnTree {
     pub(in crate::mount) filesystem: Arc<FileSystem>,
     pub(in crate::mount) view: View,
     /// What this says of the tree is settled.
-    owners: Arc<Owners>,
+    pub(super) owners: Arc<Owners>,
 }
 
 /// A call that need not follow the queue to its end.
@@ -65,6 +68,18 @@ impl PreparedCall for TreeCall {
     }
 }
 
+/// What an operation needs of the queue.
+#[derive(Debug, Clone, Copy)]
+enum Demand {
+    /// Room for this much data.
+    Write(usize),
+    /// An inode number.
+    Creation,
+    /// Room even in a blocked queue.
+    Removal,
+    Other,
+}
+
 /// Why an operation was not made in a tree.
 enum Hindrance {
     /// The leader must make it.
@@ -74,7 +89,7 @@ enum Hindrance {
 
 impl SharedMount {
     /// Returns the tree of this mount to which an inode belongs. If there is none, the replica has all changes of the
-    /// inode that were made here.
+    /// inode that were made here, unless they are blocked.
     pub(in crate::mount) async fn own_tree(&self, ino: Ino) -> Result<Option<OwnTree>> {
         while !self.write_behind.is_idle() {
             let view = self.view().await?;
@@ -106,7 +121,7 @@ impl SharedMount {
                 }
             };
             drop(view);
-            return self.until_done(last).await.map(|()| None);
+            return self.until_done(last).await.map(|_| None);
         }
         Ok(None)
     }
@@ -149,24 +164,37 @@ impl SharedMount {
         granted.unwrap_or_default()
     }
 
-    /// Waits until the queue may take this many bytes. Returns false if they must not be queued, because the disk, the
-    /// backends or the quota of the volume may lack space for them.
-    async fn until_room(&self, bytes: u64) -> Result<bool> {
+    /// Waits until the queue may take an operation. Returns false if it must not be queued, because the disk, the
+    /// backends or the quota of the volume may lack space for it.
+    async fn until_room(&self, demand: Demand) -> Result<bool> {
         let behind = &self.write_behind;
+        let bytes = match demand {
+            Demand::Write(bytes) => OPERATION_BYTES + bytes as u64,
+            _ => OPERATION_BYTES,
+        };
         loop {
             let (queue, rate, done) = {
                 let state = &mut *behind.state.lock();
                 if let Some(errno) = state.blocked {
-                    return Err(SharedError::Refused(errno));
+                    let memory_bytes = state.pending().map_or(0, |queue| queue.memory_bytes());
+                    return match demand {
+                        Demand::Removal => Ok(memory_bytes < 2 * MEMORY_BYTES_MAX),
+                        _ => Err(SharedError::Refused(errno)),
+                    };
                 }
                 if let Some(left) = state.allowance.checked_sub(bytes) {
                     state.allowance = left;
                     return Ok(true);
                 }
-                (state.pending().cloned(), state.rate, state.done)
+                (state.queue.clone(), state.rate, state.done)
             };
-            let (queued, memory_bytes) =
-                queue.map_or((0, 0), |queue| (queue.backlog().0, queue.memory_bytes()));
+            let (queued, lately_sent, memory_bytes) = queue.map_or((0, 0, 0), |queue| {
+                (
+                    queue.backlog().0,
+                    queue.lately_sent_bytes(),
+                    queue.memory_bytes(),
+                )
+            });
             let replica = self.view().await?.filesystem;
             let (limits, capacity) =
                 blocking(|| (self.host.queue_limits(), replica.store().capacity()));
@@ -180,16 +208,17 @@ impl SharedMount {
             };
             let space = capacity
                 .free_bytes
-                .saturating_sub(queued)
+                .saturating_sub(queued + lately_sent)
                 .min(limits.disk_bytes);
+            let queued_max = at_risk_max.min(QUEUED_BYTES_MAX).min(limits.cache_bytes);
             let room = match memory_bytes {
                 0 => space,
                 MEMORY_BYTES_MAX.. => 0,
-                _ => space.min(at_risk_max.min(QUEUED_BYTES_MAX).saturating_sub(queued)),
+                _ => space.min(queued_max.saturating_sub(queued)),
             };
             if room >= bytes {
                 behind.state.lock().allowance =
-                    room.min(ALLOWANCE_BYTES_MAX.min(at_risk_max)).max(bytes);
+                    room.min(ALLOWANCE_BYTES_MAX.min(queued_max)).max(bytes);
             } else if memory_bytes > 0 {
                 self.until_done(done + 1).await?;
             } else {
@@ -198,16 +227,16 @@ impl SharedMount {
         }
     }
 
-    /// Runs an operation with this much data in the tree of `ino`. Returns `None` if the leader must make it instead.
+    /// Runs an operation in the tree of `ino`. Returns `None` if the leader must make it instead.
     /// The tree is then ending, if there is one.
     async fn run_in_tree<T>(
         &self,
         ino: Ino,
-        (bytes, may_create): (usize, bool),
+        demand: Demand,
         run: impl Fn(&FileSystem) -> Result<T>,
     ) -> Result<Option<T>> {
         while let Some(root) = self.own_tree(ino).await?.map(|tree| tree.root) {
-            if !self.until_room(bytes as u64 + OPERATION_BYTES).await? {
+            if !self.until_room(demand).await? {
                 self.end_trees(&[root]).await;
                 break;
             }
@@ -220,7 +249,7 @@ impl SharedMount {
                 .ranges(root)
                 .map(|range| range.end - range.start)
                 .sum();
-            let outcome = blocking(|| self.try_in_tree(&tree, may_create, &run));
+            let outcome = blocking(|| self.try_in_tree(&tree, demand, &run));
             drop(tree);
             match outcome {
                 Ok(Err(SharedError::Local(FsError::Store(error)))) => {
@@ -247,7 +276,7 @@ impl SharedMount {
     fn try_in_tree<T>(
         &self,
         own: &OwnTree,
-        may_create: bool,
+        demand: Demand,
         run: impl FnOnce(&FileSystem) -> T,
     ) -> std::result::Result<T, Hindrance> {
         let (behind, namespace) = (&self.write_behind, own.filesystem.namespace());
@@ -264,6 +293,7 @@ impl SharedMount {
                 .zip(tree.map(|tree| tree.next_ino))
                 .ok_or(Hindrance::TreeEnds)?
         };
+        let may_create = matches!(demand, Demand::Creation);
         if may_create {
             let range = own
                 .owners
@@ -273,6 +303,13 @@ impl SharedMount {
         }
         let before = queue.end();
         queue.enter(own.root);
+        // The volume takes the queue for sent. An operation without data can tell it sooner that more follows.
+        if matches!(demand, Demand::Write(_)) && behind.state.lock().sent >= before {
+            let first = Operation::new(0, Time::for_files(), announcement(self.identity.mount, 0));
+            queue
+                .append_journal(&first.encode())
+                .map_err(|_| Hindrance::TreeEnds)?;
+        }
         let outcome = run(&own.filesystem);
         let (end, next_ino) = (
             queue.end(),
@@ -298,8 +335,8 @@ impl SharedMount {
     pub(in crate::mount) async fn change_in_tree(
         &self,
         change: &Change,
-        caller: Caller,
-        through: Option<&FileHandle>,
+        (caller, through): (Caller, Option<&FileHandle>),
+        destroys: Option<Ino>,
     ) -> Result<Option<u64>> {
         if self.write_behind.is_idle() {
             return Ok(None);
@@ -310,7 +347,6 @@ impl SharedMount {
             && roots.iter().all(|root| *root == roots[0]);
         if let Change::Copy { from, bytes, .. } = change
             && is_within
-            && self.root_of(from.0) != roots[0]
         {
             if self
                 .getattr(from.0)
@@ -330,22 +366,44 @@ impl SharedMount {
         }
         if is_within {
             let thread = calling_thread();
-            let may_create = matches!(
-                change,
-                Change::Create { .. } | Change::Rename { whiteout: true, .. }
-            );
+            let demand = match change {
+                Change::Create { .. } | Change::Rename { whiteout: true, .. } => Demand::Creation,
+                _ if change.is_removal() => Demand::Removal,
+                _ => Demand::Other,
+            };
             let run = |filesystem: &FileSystem| {
                 through.map_or(Ok(()), |handle| handle.witness.check())?;
                 self.check_program(thread)?;
+                if let Some((root, ino)) = roots[0].zip(destroys) {
+                    self.check_not_source(ino, true)?;
+                    self.note_destroyed(root, ino);
+                }
                 Ok(change.run(
                     filesystem,
                     Caller {
-                        now: Time::now(),
+                        now: Time::for_files(),
                         ..caller
                     },
                 )?)
             };
-            return self.run_in_tree(targets[0], (0, may_create), run).await;
+            let result = self.run_in_tree(targets[0], demand, run).await?;
+            let is_emptied = |ino: &Ino| match change {
+                Change::SetAttr { change, .. } => change.size == Some(0),
+                _ => self.open_file(*ino).is_none(),
+            };
+            if result.is_some()
+                && self.is_blocked()
+                && let Some((root, ino)) = roots[0].zip(destroys.filter(is_emptied))
+                && change.is_removal()
+            {
+                self.free_ahead(root, ino).await;
+            }
+            return Ok(result);
+        }
+        if let (Change::Unlink { .. }, Some(ino)) = (change, destroys)
+            && self.is_blocked()
+        {
+            self.empty_root(ino, caller).await?;
         }
         let names = match change {
             Change::Unlink { parent, name } | Change::Rmdir { parent, name } => {
@@ -368,6 +426,22 @@ impl SharedMount {
         Ok(None)
     }
 
+    /// Empties a file that is about to be removed, if it is a tree of its own. Its blocked writes then leave the queue,
+    /// instead of being stranded.
+    async fn empty_root(&self, ino: Ino, caller: Caller) -> Result<()> {
+        let is_unused = self.root_of(ino) == Some(ino) && self.open_file(ino).is_none();
+        if is_unused && self.check_not_source(ino, false).is_ok() {
+            let emptying = AttributeChange {
+                size: Some(0),
+                ..AttributeChange::default()
+            };
+            // A file that cannot be emptied has no writes either.
+            let empty = |local: &FileSystem| Ok(local.setattr(ino, emptying, caller).is_ok());
+            self.run_in_tree(ino, Demand::Removal, empty).await?;
+        }
+        Ok(())
+    }
+
     /// Writes to a file that this mount owns. Returns false if the write must be buffered for the leader.
     pub(in crate::mount) async fn write_in_tree(
         &self,
@@ -386,12 +460,12 @@ impl SharedMount {
             let caller = Caller {
                 uid: 0,
                 gid: 0,
-                now: Time::now(),
+                now: Time::for_files(),
             };
             Ok(filesystem.write(ino, offset, data, mode.clear_privileges, caller)?)
         };
         if self
-            .run_in_tree(ino, (data.len(), false), write)
+            .run_in_tree(ino, Demand::Write(data.len()), write)
             .await?
             .is_some()
         {
@@ -422,14 +496,8 @@ impl SharedMount {
             return Ok(Some(data));
         }
         // Some bytes have left the queue, and the replica must have the later changes of the file too.
-        let last = self
-            .write_behind
-            .state
-            .lock()
-            .trees
-            .get(&tree.root)
-            .map_or(0, |tree| tree.last);
         drop(tree);
-        self.until_done(last).await.map(|()| None)
+        let caught_up = self.catch_up(handle.ino(), Need::Contents).await?;
+        caught_up.check_whole().map(|()| None)
     }
 }

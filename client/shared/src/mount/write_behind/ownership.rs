@@ -1,7 +1,8 @@
 //! Begins the trees of this mount, and gives them up when they are idle or another mount needs them.
 
 use super::calls::TreeCall;
-use super::queue::{Queue, QueueWriter, remove_dir};
+use super::frames::QueueWriter;
+use super::queue::{Queue, remove_dir};
 use super::{Stage, Tree};
 use crate::blocking;
 use crate::change::{Change, NewFile};
@@ -11,7 +12,7 @@ use crate::mount::{Result, SharedMount, Subject};
 use crate::protocol::Call;
 use qsfs_fs::filesystem::{Caller, FileSystem, FileSystemOptions};
 use qsfs_fs::internal::OwnedTree;
-use qsfs_fs::namespace::{Ino, Namespace};
+use qsfs_fs::namespace::{Action, Ino, Namespace, Operation};
 use std::collections::BTreeSet;
 use std::error::Error;
 use std::sync::Arc;
@@ -79,12 +80,27 @@ impl SharedMount {
     ) -> std::result::Result<Tree, Box<dyn Error>> {
         self.open_local(replica)?
             .copy_root(replica, (parent, root))?;
+        let file = replica.getattr(root)?;
+        let creation = Action::Create {
+            parent,
+            name: name.clone(),
+            ino: root,
+            mode: file.mode,
+            uid: file.uid,
+            gid: file.gid,
+            rdev: file.rdev,
+            target: replica.namespace().target(root)?.unwrap_or_default(),
+        };
+        let queue = self.write_behind.state.lock().queue.clone();
+        let queue = queue.ok_or("the queue has been closed")?;
+        queue.note_root(root, &Operation::new(0, file.btime, creation))?;
         Ok(Tree {
             stage: Stage::Active,
             name,
-            is_directory: replica.getattr(root)?.kind() == libc::S_IFDIR,
+            is_directory: file.kind() == libc::S_IFDIR,
             next_ino: root.0 + 1,
             changed_at: self.host.now(),
+            may_have_removed_source: false,
             ..Tree::absent(0)
         })
     }
@@ -111,6 +127,7 @@ impl SharedMount {
             &dir,
             QueueWriter { mount, first_call },
             done,
+            self.host.queue_limits().cache_bytes,
         )?);
         // An open listing may still use the namespace of an earlier queue.
         let namespace = Arc::new(Namespace::open(&dir.join(format!("names-{first_call}")))?);
@@ -129,13 +146,18 @@ impl SharedMount {
         filesystem.resume_writing();
         let state = &mut *self.write_behind.state.lock();
         (state.queue, state.filesystem) = (Some(queue), Some(Arc::clone(&filesystem)));
-        (state.done, state.sent) = (done, done);
+        (state.done, state.sent, state.announced) = (done, done, done);
         Ok(filesystem)
     }
 
     /// Notes that another mount waits for a tree.
     pub(in crate::mount) fn note_recall(&self, root: Ino) {
-        self.write_behind.state.lock().recalled.insert(root);
+        let mut state = self.write_behind.state.lock();
+        state.recalled.insert(root);
+        if let Some(tree) = state.trees.get_mut(&root) {
+            tree.recalled_at = Some(self.host.now());
+        }
+        drop(state);
         self.write_behind.endable.notify_one();
     }
 
@@ -256,6 +278,11 @@ impl SharedMount {
                     .lock()
                     .recalled
                     .extend(earlier.intersection(&unknown));
+                let queue = behind.state.lock().queue.clone();
+                let oldest = now.saturating_sub(self.queue_backlog().1);
+                behind.sources.lock().forget_before(oldest);
+                self.host
+                    .note_queue_bytes(queue.map_or(0, |queue| queue.disk_bytes()));
             }
             self.stop_due_trees();
             if behind.is_idle() {
@@ -349,11 +376,13 @@ impl SharedMount {
                     {
                         state.trees.remove(&root);
                     }
-                    behind
-                        .has_trees
-                        .store(!state.trees.is_empty(), Ordering::Release);
                 });
             }
+        }
+        {
+            let state = behind.state.lock();
+            let is_used = !state.trees.is_empty() || state.pending().is_some();
+            behind.has_trees.store(is_used, Ordering::Release);
         }
         drop(view);
         match follows {

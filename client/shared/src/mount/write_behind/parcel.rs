@@ -3,8 +3,8 @@
 use super::queue::{Entry, Queue};
 use crate::mount::uploads::Payload;
 use crate::protocol::{QueuedOperation, QueuedOperations, WriteData};
-use qsfs_fs::namespace::{Action, Operation, Time};
-use qsfs_fs::store_api::StoreError;
+use qsfs_fs::internal::QUEUE_END_SLOT;
+use qsfs_fs::namespace::{Action, CallId, MountId, Operation, Time};
 
 /// Writes are joined up to this length, which an operation can describe with few extents.
 const JOINED_BYTES_MAX: u32 = 4 << 20;
@@ -18,6 +18,35 @@ pub(super) struct Parcel {
     pub(super) data_bytes: usize,
     /// The number of operations that are sent.
     sent: usize,
+}
+
+/// Returns the action that tells the volume up to which position the queue of a mount has operations.
+pub(super) const fn announcement(mount: MountId, end: u64) -> Action {
+    let call = CallId {
+        mount,
+        slot: QUEUE_END_SLOT,
+        number: end,
+    };
+    Action::NoteResult { call, result: 0 }
+}
+
+fn is_announcement(operation: &QueuedOperation) -> bool {
+    matches!(operation.actions[..], [Action::NoteResult { .. }])
+}
+
+/// Makes the operations of a call tell the volume that the queue of this mount now ends at this position.
+pub(super) fn announce(operations: &mut [QueuedOperation], mount: MountId, end: u64) {
+    // A cancelled operation must stay empty, because its tree may belong to nobody.
+    let real = operations
+        .iter_mut()
+        .filter(|operation| !operation.actions.is_empty());
+    for (index, operation) in real.enumerate() {
+        if is_announcement(operation) {
+            operation.actions = vec![announcement(mount, end)];
+        } else if index == 0 {
+            operation.actions.push(announcement(mount, end));
+        }
+    }
 }
 
 /// Whether one operation can do the work of both. Programs write in small parts, and each operation goes to the tail.
@@ -43,12 +72,13 @@ fn continues(last: &QueuedOperation, next: &QueuedOperation) -> bool {
 }
 
 impl Parcel {
-    /// Reads the data of these entries, of which there must be at least one. Blocking.
+    /// Reads the data of these entries, of which there must be at least one. Fails with the position of an entry whose
+    /// data cannot be read. Blocking.
     pub(super) fn read(
         queue: &Queue,
         entries: &[Entry],
         inline_bytes_max: usize,
-    ) -> Result<Self, StoreError> {
+    ) -> Result<Self, u64> {
         let (mut operations, mut data) = (Vec::<QueuedOperation>::new(), Vec::new());
         for entry in entries {
             let (time, mut actions) = match entry.operation() {
@@ -60,7 +90,10 @@ impl Parcel {
             let mut bytes = 0;
             if let Some(Action::Write { extents, .. }) = actions.first_mut() {
                 for extent in std::mem::take(extents) {
-                    queue.read_extent(&extent, &mut data)?;
+                    queue.read_extent(&extent, &mut data).map_err(|error| {
+                        tracing::error!(%error, "the queue of write-behind cannot be read");
+                        entry.position
+                    })?;
                     bytes += extent.bytes;
                 }
             }
@@ -76,6 +109,8 @@ impl Parcel {
                     (last.position, last.time) = (next.position, next.time);
                     last.bytes += next.bytes;
                 }
+                // The next operation can announce the end of the queue as well.
+                Some(last) if is_announcement(last) && !next.actions.is_empty() => *last = next,
                 _ => operations.push(next),
             }
         }

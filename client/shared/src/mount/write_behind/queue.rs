@@ -1,17 +1,21 @@
 //! The queue of write-behind: the journal and the data of the local filesystem, in files that outlive the process.
 //!
-//! The files are *segments*, which consist of frames. `docs/internals/format.md` has their layout. They are not synced,
-//! because `fsync` waits for the leader instead. After a power cut, the queue ends before the first damaged frame.
+//! The files are *segments*, which consist of [frames](super::frames). They are not synced, because `fsync` waits for
+//! the leader instead. Nothing behind a damaged operation is ever sent.
 
+#[cfg(test)]
+mod tests;
+
+use super::frames::{Finding, Frame, FrameReader, QueueWriter};
+use crate::mount::replica::Subject;
 use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
-use qsfs_fs::namespace::{Ino, MountId, Operation};
+use qsfs_fs::namespace::{Action, Ino, Operation};
 use qsfs_fs::store_api::{Capacity, DataExtent, Store, StoreError};
 use qsfs_zstor::id::DatafileId;
-use serde::{Deserialize, Serialize};
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::FileExt;
@@ -20,59 +24,37 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// A segment ends with the first operation beyond this size. With the longest queue, 300 are open.
-const SEGMENT_BYTES: u64 = 32 << 20;
-/// The length and the checksum of a frame.
-const FRAME_HEAD_BYTES: usize = 8;
+/// A segment ends with the first operation beyond an eighth of the queue's limit, within these sizes. With the longest
+/// queue, 300 are open.
+const SEGMENT_BYTES_MIN: u64 = 1 << 20;
+const SEGMENT_BYTES_MAX: u64 = 32 << 20;
 /// About what an operation takes in memory besides its record.
 const ENTRY_BYTES: u64 = 80;
 /// No process makes this many calls, so a successor that begins this much higher repeats no number.
 const CALLS_PER_PROCESS: u64 = 1 << 40;
-
-/// New variants must be added at the end.
-#[derive(Debug, Serialize, Deserialize)]
-enum Frame<'a> {
-    /// Begins each segment.
-    Writer(QueueWriter),
-    Data(#[serde(serialize_with = "as_bytes")] &'a [u8]),
-    Operation {
-        position: u64,
-        /// The position up to which the queue was settled at that time.
-        settled: u64,
-        root: Ino,
-        /// A journal record whose extents point into the segments.
-        #[serde(serialize_with = "as_bytes")]
-        record: &'a [u8],
-    },
-}
-
-/// Serde would otherwise encode one byte at a time.
-fn as_bytes<S: serde::Serializer>(bytes: &[u8], serializer: S) -> Result<S::Ok, S::Error> {
-    serializer.serialize_bytes(bytes)
-}
-
-/// The mount that has written a queue.
-#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
-pub(super) struct QueueWriter {
-    pub(super) mount: MountId,
-    /// The number of a call that the process has made, or after which it began.
-    pub(super) first_call: u64,
-}
+/// The free space that a mount knows may not reflect what was sent in this time.
+const SPACE_KNOWN_AFTER: Duration = Duration::from_secs(20);
 
 /// An operation that is not settled yet.
 #[derive(Debug, Clone)]
 pub(super) struct Entry {
     pub(super) position: u64,
     pub(super) root: Ino,
-    /// Empty if the operation is stranded.
+    /// Empty if the operation is cancelled or destroyed.
     pub(super) record: Bytes,
     pub(super) data_bytes: u64,
+    /// Whether the operation or its data cannot be read.
+    pub(super) is_damaged: bool,
     queued_at: Instant,
 }
 
 impl Entry {
     pub(super) fn operation(&self) -> Option<Operation> {
         Operation::decode(&self.record).ok()
+    }
+
+    pub(super) fn is_cancelled(&self) -> bool {
+        self.record.is_empty() && !self.is_damaged
     }
 }
 
@@ -94,71 +76,61 @@ struct Contents {
     root: Option<Ino>,
     /// The data that was stored for that operation.
     next_data_bytes: u64,
+    /// The position of the last operation on each subject, by the hash of the subject. Some are settled already.
+    subjects: HashMap<u64, u64>,
+    /// When data was settled lately, and how much.
+    sent: VecDeque<(Instant, u64)>,
 }
 
 impl Contents {
-    fn push(&mut self, position: u64, root: Ino, record: &[u8]) {
+    fn push(&mut self, position: u64, root: Ino, record: &[u8], is_damaged: bool) {
         let data_bytes = std::mem::take(&mut self.next_data_bytes);
         self.data_bytes += data_bytes;
         self.record_bytes += record.len() as u64;
         self.end = position;
-        let (record, queued_at) = (Bytes::copy_from_slice(record), Instant::now());
-        self.entries.push_back(Entry {
+        let entry = Entry {
             position,
             root,
-            record,
+            record: Bytes::copy_from_slice(record),
             data_bytes,
-            queued_at,
-        });
+            is_damaged,
+            queued_at: Instant::now(),
+        };
+        for action in entry.operation().iter().flat_map(Operation::actions) {
+            let subjects = Subject::changed_by(action);
+            (self.subjects).extend(subjects.map(|subject| (subject.hashed(), position)));
+        }
+        self.entries.push_back(entry);
         if let Some(mut newest) = self.segments.last_entry() {
             newest.get_mut().last = position;
         }
+    }
+
+    /// Turns the chosen operations into operations that do nothing. `chooses` gets the newest operation first.
+    fn cancel(&mut self, mut chooses: impl FnMut(&Entry) -> bool) -> bool {
+        let mut has_cancelled = false;
+        for entry in self.entries.iter_mut().rev().filter(|entry| chooses(entry)) {
+            self.data_bytes -= std::mem::take(&mut entry.data_bytes);
+            self.record_bytes -= std::mem::take(&mut entry.record).len() as u64;
+            (entry.is_damaged, has_cancelled) = (false, true);
+        }
+        has_cancelled
     }
 }
 
 /// One thread at a time may append.
 pub(super) struct Queue {
     dir: PathBuf,
-    pub(super) writer: QueueWriter,
+    /// `None` only in a left queue whose segments are damaged at their start.
+    pub(super) writer: Option<QueueWriter>,
     /// A position that a former process has known to be settled, or 0.
     pub(super) formerly_settled: u64,
+    segment_bytes: u64,
     contents: Mutex<Contents>,
 }
 
 fn segment_path(dir: &Path, number: u64) -> PathBuf {
     dir.join(format!("{number:016x}.queue"))
-}
-
-fn encode(frame: &Frame<'_>) -> Vec<u8> {
-    let mut bytes =
-        postcard::to_extend(frame, vec![0; FRAME_HEAD_BYTES]).expect("a vector takes all bytes");
-    let (head, body) = bytes.split_at_mut(FRAME_HEAD_BYTES);
-    let length = u32::try_from(body.len()).expect("a write has at most 1 MiB");
-    head[..4].copy_from_slice(&length.to_le_bytes());
-    head[4..].copy_from_slice(&crc32fast::hash(body).to_le_bytes());
-    bytes
-}
-
-/// Splits the next frame off. Returns `None` at the end or at damage, and fails for a frame of a newer program.
-fn decode<'a>(bytes: &mut &'a [u8]) -> io::Result<Option<Frame<'a>>> {
-    let body = || {
-        let (length, rest) = bytes.split_first_chunk()?;
-        let (checksum, rest) = rest.split_first_chunk()?;
-        let (body, rest) = rest.split_at_checked(u32::from_le_bytes(*length) as usize)?;
-        (!body.is_empty() && crc32fast::hash(body) == u32::from_le_bytes(*checksum))
-            .then_some((body, rest))
-    };
-    let Some((body, rest)) = body() else {
-        return Ok(None);
-    };
-    *bytes = rest;
-    postcard::from_bytes(body)
-        .map(Some)
-        .map_err(|_| newer_program())
-}
-
-fn newer_program() -> io::Error {
-    io::Error::other("a newer version of qsfs has written it; mount with that version")
 }
 
 /// Removes a directory if it exists.
@@ -170,8 +142,14 @@ pub(super) fn remove_dir(dir: &Path) -> io::Result<()> {
 }
 
 impl Queue {
-    /// Begins an empty queue whose first operation follows the position `end`. Whatever is in `dir` is deleted.
-    pub(super) fn create(dir: &Path, writer: QueueWriter, end: u64) -> io::Result<Self> {
+    /// Begins an empty queue of up to `bytes_max` whose first operation follows the position `end`. Whatever is in
+    /// `dir` is deleted.
+    pub(super) fn create(
+        dir: &Path,
+        writer: QueueWriter,
+        end: u64,
+        bytes_max: u64,
+    ) -> io::Result<Self> {
         remove_dir(dir)?;
         fs::create_dir_all(dir)?;
         let contents = Contents {
@@ -180,78 +158,80 @@ impl Queue {
         };
         let queue = Self {
             dir: dir.to_owned(),
-            writer,
+            writer: Some(writer),
             formerly_settled: 0,
+            segment_bytes: (bytes_max / 8).clamp(SEGMENT_BYTES_MIN, SEGMENT_BYTES_MAX),
             contents: contents.into(),
         };
         queue.begin_segment()?;
         Ok(queue)
     }
 
-    /// Reads the queue that a former process has left, and notes durably that this process continues its calls.
-    pub(super) fn recover(dir: &Path) -> io::Result<Option<Self>> {
+    /// Reads the queue that a former process has left, without changing it. It is empty if there is none.
+    pub(super) fn read(dir: &Path) -> io::Result<Self> {
         let listing = match fs::read_dir(dir) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
             listing => listing?.collect::<io::Result<Vec<_>>>()?,
         };
         let number = |file: &fs::DirEntry| {
             u64::from_str_radix(file.file_name().to_str()?.strip_suffix(".queue")?, 16).ok()
         };
-        let mut numbers: Vec<_> = listing.iter().filter_map(number).collect();
-        numbers.sort_unstable();
         let (mut contents, mut writer, mut formerly_settled) = (Contents::default(), None, 0);
-        for number in numbers {
+        let mut reader = FrameReader::default();
+        for number in listing.iter().filter_map(number).collect::<BTreeSet<_>>() {
             let path = segment_path(dir, number);
             let (file, whole) = (Arc::new(File::open(&path)?), fs::read(&path)?);
-            contents.segments.insert(
-                number,
-                Segment {
-                    file,
-                    bytes: whole.len() as u64,
-                    last: contents.end,
-                },
-            );
-            let mut rest = &whole[..];
-            while let Some(frame) = decode(&mut rest)? {
-                match frame {
-                    Frame::Writer(newest) => writer = Some(newest),
-                    Frame::Data(_) => {}
-                    // Operations behind a gap must not reach the volume.
-                    Frame::Operation { position, .. }
-                        if contents.end > 0 && position != contents.end + 1 =>
-                    {
-                        break;
+            let segment = Segment {
+                file,
+                bytes: whole.len() as u64,
+                last: contents.end,
+            };
+            contents.segments.insert(number, segment);
+            reader.read(&whole, |finding| match finding {
+                Finding::Writer(newest) => writer = Some(newest),
+                Finding::Root(..) => {}
+                Finding::Operation(found) => {
+                    for lost in found.position - found.lost_before..found.position {
+                        contents.push(lost, found.root, &[], true);
                     }
-                    Frame::Operation {
-                        position,
-                        settled,
-                        root,
-                        record,
-                    } => {
-                        formerly_settled = settled;
-                        let extents = Operation::decode(record)
-                            .map_err(|_| newer_program())?
-                            .all_extents();
-                        contents.next_data_bytes =
-                            extents.iter().map(|extent| u64::from(extent.bytes)).sum();
-                        contents.push(position, root, record);
+                    if !found.is_doubtful {
+                        formerly_settled = found.settled;
                     }
+                    let extents = found.operation.all_extents();
+                    contents.next_data_bytes =
+                        extents.iter().map(|extent| u64::from(extent.bytes)).sum();
+                    let record = found.operation.encode();
+                    contents.push(found.position, found.root, &record, found.is_doubtful);
                 }
-            }
+            })?;
         }
-        let Some(mut writer) = writer else {
-            return remove_dir(dir).map(|()| None);
-        };
-        writer.first_call += CALLS_PER_PROCESS;
-        let queue = Self {
+        Ok(Self {
             dir: dir.to_owned(),
             writer,
             formerly_settled,
+            segment_bytes: SEGMENT_BYTES_MAX,
             contents: contents.into(),
-        };
-        queue.begin_segment()?.sync_all()?;
-        File::open(dir)?.sync_all()?;
-        Ok(Some(queue))
+        })
+    }
+
+    /// Notes durably that this process continues the calls of the mount that has left this queue, and returns that
+    /// mount. Returns `None` if the queue does not say which mount that was.
+    pub(super) fn take_over(&mut self) -> io::Result<Option<QueueWriter>> {
+        if let Some(writer) = &mut self.writer {
+            writer.first_call += CALLS_PER_PROCESS;
+            self.begin_segment()?.sync_all()?;
+            File::open(&self.dir)?.sync_all()?;
+        }
+        Ok(self.writer)
+    }
+
+    /// Reads all that the segments still have, including operations that are settled or cancelled.
+    pub(super) fn history(&self, mut visit: impl FnMut(Finding)) -> io::Result<()> {
+        let numbers = Vec::from_iter(self.contents.lock().segments.keys().copied());
+        let mut reader = FrameReader::default();
+        numbers.into_iter().try_for_each(|number| {
+            reader.read(&fs::read(segment_path(&self.dir, number))?, &mut visit)
+        })
     }
 
     fn begin_segment(&self) -> io::Result<Arc<File>> {
@@ -270,7 +250,8 @@ impl Queue {
                 .truncate(true)
                 .open(path)?,
         );
-        let frame = encode(&Frame::Writer(self.writer));
+        let writer = self.writer.expect("only a queue with a writer is written");
+        let frame = Frame::Writer(writer).encode();
         file.write_all_at(&frame, 0)?;
         let contents = &mut *self.contents.lock();
         let segment = Segment {
@@ -291,7 +272,7 @@ impl Queue {
                 .expect("the newest segment always stays");
             (*number, Arc::clone(&segment.file), segment.bytes)
         };
-        let frame = encode(frame);
+        let frame = frame.encode();
         file.write_all_at(&frame, offset)
             .map_err(|error| self.failed("write", error))?;
         let end = offset + frame.len() as u64;
@@ -309,6 +290,12 @@ impl Queue {
             path: self.dir.display().to_string(),
             source,
         }
+    }
+
+    /// Notes how the root of a new tree was created.
+    pub(super) fn note_root(&self, root: Ino, creation: &Operation) -> Result<(), StoreError> {
+        self.append(&Frame::Root(root, &creation.encode()))
+            .map(drop)
     }
 
     /// Says to which tree the next operations belong.
@@ -340,11 +327,36 @@ impl Queue {
         contents.record_bytes + contents.entries.len() as u64 * ENTRY_BYTES
     }
 
+    /// Returns the size of all segments.
+    pub(super) fn disk_bytes(&self) -> u64 {
+        let segments = &self.contents.lock().segments;
+        segments.values().map(|segment| segment.bytes).sum()
+    }
+
+    /// Returns the bytes that were settled so recently that the known free space of the volume may not reflect them.
+    pub(super) fn lately_sent_bytes(&self) -> u64 {
+        let sent = &self.contents.lock().sent;
+        let lately = sent
+            .iter()
+            .filter(|(at, _)| at.elapsed() < SPACE_KNOWN_AFTER);
+        lately.map(|(_, bytes)| bytes).sum()
+    }
+
+    /// Returns the position of the last operation on a subject, or 0 if all such operations are settled.
+    pub(super) fn last_change(&self, subject: Subject<'_>) -> u64 {
+        let contents = self.contents.lock();
+        let oldest = contents.entries.front().map(|oldest| oldest.position);
+        let last = contents.subjects.get(&subject.hashed()).copied();
+        last.filter(|last| oldest.is_some_and(|oldest| oldest <= *last))
+            .unwrap_or(0)
+    }
+
     /// Returns the roots of the trees that have operations, each with the position of its last operation.
     pub(super) fn last_positions(&self) -> BTreeMap<Ino, u64> {
         let entries = &self.contents.lock().entries;
         entries
             .iter()
+            .filter(|entry| !entry.is_cancelled())
             .map(|entry| (entry.root, entry.position))
             .collect()
     }
@@ -366,20 +378,43 @@ impl Queue {
 
     /// Turns the operations of a tree into operations that do nothing.
     pub(super) fn cancel(&self, root: Ino) {
-        let contents = &mut *self.contents.lock();
-        for entry in contents
-            .entries
-            .iter_mut()
-            .filter(|entry| entry.root == root)
-        {
-            contents.data_bytes -= std::mem::take(&mut entry.data_bytes);
-            contents.record_bytes -= std::mem::take(&mut entry.record).len() as u64;
+        self.contents.lock().cancel(|entry| entry.root == root);
+    }
+
+    /// Cancels the writes to files that are `gone`, and those that a later operation empties. Returns whether there
+    /// were any.
+    pub(super) fn cancel_useless_writes(&self, mut gone: BTreeSet<Ino>) -> bool {
+        self.contents.lock().cancel(|entry| {
+            match entry.operation().map(|operation| operation.action) {
+                Some(Action::Write { ino, .. }) => return gone.contains(&ino),
+                Some(Action::SetAttr {
+                    ino, size: Some(0), ..
+                }) => drop(gone.insert(ino)),
+                // Only version 0.8.0 has queued copies.
+                Some(Action::Share { from, .. }) => drop(gone.remove(&from)),
+                _ => {}
+            }
+            false
+        })
+    }
+
+    pub(super) fn note_damage(&self, position: u64) {
+        let entries = &mut self.contents.lock().entries;
+        if let Some(entry) = entries.iter_mut().find(|entry| entry.position == position) {
+            entry.is_damaged = true;
         }
+    }
+
+    /// Whether the operation that is to be sent next is damaged.
+    pub(super) fn begins_with_damage(&self) -> bool {
+        let entries = &self.contents.lock().entries;
+        entries.front().is_some_and(|oldest| oldest.is_damaged)
     }
 
     /// Forgets the operations up to this position. Of their data, the newest `kept_bytes` stay readable.
     pub(super) fn trim(&self, position: u64, kept_bytes: u64) {
         let contents = &mut *self.contents.lock();
+        let data_bytes = contents.data_bytes;
         while let Some(entry) = contents
             .entries
             .pop_front_if(|entry| entry.position <= position)
@@ -387,13 +422,22 @@ impl Queue {
             contents.data_bytes -= entry.data_bytes;
             contents.record_bytes -= entry.record.len() as u64;
         }
+        (contents.sent).retain(|(at, _)| at.elapsed() < SPACE_KNOWN_AFTER);
+        if data_bytes > contents.data_bytes {
+            (contents.sent).push_back((Instant::now(), data_bytes - contents.data_bytes));
+        }
+        // An operation has at most four subjects, so this runs only when it removes half of them.
+        if contents.subjects.len() > 8 * contents.entries.len() {
+            contents.subjects.retain(|_, last| *last > position);
+        }
         let older = contents.segments.iter().rev().skip(1);
-        let sent = older
-            .filter(|(_, segment)| segment.last <= position)
-            .map(|(number, _)| *number);
-        let kept = usize::try_from(kept_bytes / SEGMENT_BYTES).unwrap_or(usize::MAX);
+        let mut sent_bytes = 0;
+        let surplus = older.filter(|(_, segment)| {
+            sent_bytes += segment.bytes * u64::from(segment.last <= position);
+            segment.last <= position && sent_bytes > kept_bytes
+        });
         // The oldest goes first, so that a crash leaves no gap.
-        for number in sent.skip(kept).collect::<Vec<_>>().into_iter().rev() {
+        for number in surplus.map(|(number, _)| *number).collect::<BTreeSet<_>>() {
             if fs::remove_file(segment_path(&self.dir, number)).is_err() {
                 break;
             }
@@ -448,8 +492,8 @@ impl Store for Queue {
             root,
             record,
         })?;
-        self.contents.lock().push(position, root, record);
-        if end >= SEGMENT_BYTES
+        self.contents.lock().push(position, root, record, false);
+        if end >= self.segment_bytes
             && let Err(error) = self.begin_segment()
         {
             tracing::debug!(%error, "the queue of write-behind continues in its last segment");
@@ -489,102 +533,5 @@ impl Store for Queue {
 
     fn capacity(&self) -> Capacity {
         Capacity::default()
-    }
-}
-
-#[cfg(test)]
-#[expect(clippy::unwrap_used, reason = "tests")]
-mod tests {
-    use super::*;
-    use qsfs_fs::namespace::{Action, Time};
-
-    const WRITER: QueueWriter = QueueWriter {
-        mount: MountId(7),
-        first_call: 5,
-    };
-
-    fn write(queue: &Queue, data: &[u8]) {
-        queue.enter(Ino(2));
-        let extents = queue.append_data(data).unwrap();
-        let write = Action::Write {
-            ino: Ino(2),
-            offset: 0,
-            extents,
-            clear_privileges: false,
-        };
-        queue
-            .append_journal(&Operation::new(1, Time::default(), write).encode())
-            .unwrap();
-    }
-
-    fn writes(queue: &Queue) -> Vec<u8> {
-        let mut data = Vec::new();
-        for entry in queue.entries_after(0, |_| true) {
-            queue
-                .read_extent(&entry.operation().unwrap().extents()[0], &mut data)
-                .unwrap();
-        }
-        data
-    }
-
-    #[test]
-    fn any_damage_leaves_a_prefix_and_no_call_number_is_used_twice() {
-        let scratch = tempfile::tempdir().unwrap();
-        let dir = scratch.path().join("queue");
-        let fill = || {
-            let queue = Queue::create(&dir, WRITER, 40).unwrap();
-            write(&queue, b"a");
-            queue.begin_segment().unwrap();
-            [b"b", b"c"].iter().for_each(|data| write(&queue, *data));
-            queue.begin_segment().unwrap();
-            write(&queue, b"d");
-            fs::read(segment_path(&dir, 2)).unwrap()
-        };
-        for damaged in 0..fill().len() {
-            let mut bytes = fill();
-            bytes[damaged] ^= 0x10;
-            fs::write(segment_path(&dir, 2), bytes).unwrap();
-            let kept = writes(&Queue::recover(&dir).unwrap().unwrap());
-            assert!(kept == b"a" || kept == b"ab", "{damaged}: {kept:?}");
-        }
-        fill();
-        for restarts in 1..3 {
-            let queue = Queue::recover(&dir).unwrap().unwrap();
-            assert_eq!((writes(&queue), queue.end()), (b"abcd".to_vec(), 44));
-            assert_eq!(queue.writer.first_call, 5 + restarts * CALLS_PER_PROCESS);
-        }
-    }
-
-    #[test]
-    fn the_encoding_of_frames_stays_as_it_is() {
-        let frames = [
-            Frame::Writer(WRITER),
-            Frame::Data(b"ab"),
-            Frame::Operation {
-                position: 300,
-                settled: 9,
-                root: Ino(2),
-                record: b"r",
-            },
-        ];
-        let bodies = frames.map(|frame| encode(&frame)[FRAME_HEAD_BYTES..].to_vec());
-        assert_eq!(
-            bodies,
-            [
-                &[0, 7, 5][..],
-                &[1, 2, b'a', b'b'],
-                &[2, 0xac, 2, 9, 2, 1, b'r']
-            ]
-        );
-    }
-
-    proptest::proptest! {
-        #[test]
-        fn no_frame_with_a_valid_checksum_makes_the_decoder_panic(kind in 0_u8..4, rest: Vec<u8>) {
-            let body = [&[kind][..], &rest].concat();
-            let length = u32::try_from(body.len()).unwrap();
-            let bytes = [&length.to_le_bytes()[..], &crc32fast::hash(&body).to_le_bytes(), &body].concat();
-            proptest::prop_assert!(!matches!(decode(&mut &bytes[..]), Ok(None)));
-        }
     }
 }

@@ -3,7 +3,8 @@
 //! The data of a parcel is uploaded and pushed while earlier parcels are carried out. Only the records go through the
 //! tail, one call at a time, and in calls that are short enough not to hold up the changes of other mounts.
 
-use super::parcel::Parcel;
+use super::parcel::{Parcel, announce};
+use super::stranding::Cause;
 use crate::blocking;
 use crate::error::SharedError;
 use crate::mount::calls::failure;
@@ -12,6 +13,7 @@ use crate::mount::{Result, SharedMount};
 use crate::protocol::{Answer, Call, Reply, WriteData};
 use qsfs_fs::filesystem::FsError;
 use qsfs_fs::internal::QUEUE_SLOT;
+use qsfs_fs::namespace::Ino;
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
@@ -33,10 +35,13 @@ const PARCEL_RECORD_BYTES_MAX: usize = 512 << 10;
 const PARCELS_AHEAD: usize = 3;
 /// More data is pushed before its call, unless it is the rest of the queue and somebody waits for it.
 const UNAWAITED_INLINE_BYTES_MAX: usize = 128 << 10;
+/// The data that may go with the first call of a queue, which must be quick on the slowest link too.
+const ANNOUNCING_BYTES_MAX: u64 = 16 << 10;
 /// The limits of the number of operations in a call.
 const CALL_OPERATIONS_MIN: usize = 64;
 const CALL_OPERATIONS_MAX: usize = 4096;
-/// Sent data stays on the local disk for reads, up to this size and a quarter of the free space.
+/// Sent data stays on the local disk for reads, up to this size and a quarter of the free space, within the cache
+/// limit.
 const KEPT_BYTES_MAX: u64 = 1 << 30;
 /// Pause before the queue is sent again after a failure.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
@@ -64,8 +69,10 @@ impl CallLength {
 
 /// Why the sending begins anew.
 enum Interruption {
-    /// The parcels on their way have operations that are stranded now.
-    Stranded,
+    /// The work in the tree with this root, or else in all trees, can never be sent.
+    Lost(Option<Ino>, Cause),
+    /// All operations before a damaged one have been sent.
+    Damage,
     Failed(SharedError),
 }
 
@@ -86,20 +93,35 @@ impl SharedMount {
             while behind.state.lock().pending().is_none() {
                 behind.sendable.notified().await;
             }
-            let Err(Interruption::Failed(error)) = self.send_parcels().await else {
-                continue;
-            };
-            let mut is_new = false;
+            let Err(interruption) = self.send_parcels().await;
             self.update(|_| {
                 let state = &mut *behind.state.lock();
                 state.sent = state.done;
-                // Calls that wait find out themselves that the mount is cut off.
-                if !matches!(error, SharedError::Unavailable(_)) {
-                    is_new = state.blocked.replace(error.errno()).is_none();
-                }
             });
-            if is_new {
-                tracing::error!(%error, "the changes that write-behind has queued cannot be sent; they are kept");
+            let went_on = match interruption {
+                Interruption::Damage => Ok(true),
+                Interruption::Lost(root, cause) => {
+                    let queue = behind.state.lock().queue.clone();
+                    let all = || {
+                        queue
+                            .iter()
+                            .flat_map(|queue| queue.last_positions().into_keys())
+                            .collect()
+                    };
+                    let roots = root.map_or_else(all, |root| [root].into());
+                    self.strand(roots, cause).await.map(|()| true)
+                }
+                Interruption::Failed(error) if error.errno() == libc::ENOSPC => {
+                    self.note_blocked(&error);
+                    self.make_way().await
+                }
+                Interruption::Failed(error) => Err(error),
+            };
+            match went_on {
+                Ok(true) => continue,
+                // Calls that wait find out themselves that the mount is cut off.
+                Ok(false) | Err(SharedError::Unavailable(_)) => {}
+                Err(error) => self.note_blocked(&error),
             }
             sleep(RETRY_PAUSE).await;
         }
@@ -109,22 +131,29 @@ impl SharedMount {
         // A former process, or a call without a reply, may have got further than this mount knows.
         self.settle().await?;
         self.note_progress().await?;
-        let has_gone_back = {
-            let state = self.write_behind.state.lock();
-            state
-                .queue
-                .as_ref()
-                .is_some_and(|queue| queue.formerly_settled > state.done)
-        };
-        // What a rollback has undone must not come back.
-        if has_gone_back {
-            self.strand(None).await?;
-        }
+        self.check_queue()?;
         let (parcels, uploaded) = mpsc::channel(PARCELS_AHEAD);
         tokio::select! {
             biased;
             ended = self.make_calls(uploaded) => ended,
             ended = self.cut_parcels(parcels) => ended,
+        }
+    }
+
+    /// Fails if the next operation must never be sent.
+    fn check_queue(&self) -> std::result::Result<(), Interruption> {
+        let state = self.write_behind.state.lock();
+        match &state.queue {
+            // What a rollback has undone must not come back.
+            Some(queue)
+                if queue.formerly_settled > state.done && !queue.last_positions().is_empty() =>
+            {
+                Err(Interruption::Lost(None, Cause::Rollback))
+            }
+            Some(queue) if queue.begins_with_damage() => {
+                Err(Interruption::Lost(None, Cause::Damage))
+            }
+            _ => Ok(()),
         }
     }
 
@@ -137,9 +166,11 @@ impl SharedMount {
         let queue = self.write_behind.state.lock().queue.clone();
         if let Some(queue) = queue {
             blocking(|| {
+                let limits = self.host.queue_limits();
+                let room = limits.cache_bytes.saturating_sub(queue.backlog().0);
                 queue.trim(
                     progress,
-                    KEPT_BYTES_MAX.min(self.host.queue_limits().disk_bytes / 4),
+                    KEPT_BYTES_MAX.min(limits.disk_bytes / 4).min(room),
                 )
             });
         }
@@ -148,7 +179,9 @@ impl SharedMount {
             state.done = state.done.max(progress);
             state.sent = state.done;
             // A call that has failed here may have taken effect all the same.
-            state.blocked = state.blocked.filter(|_| state.pending().is_some());
+            if state.pending().is_none() {
+                (state.blocked, state.refused_at) = (None, None);
+            }
         });
         self.write_behind.endable.notify_one();
         Ok(())
@@ -163,7 +196,7 @@ impl SharedMount {
                 .reserve()
                 .await
                 .expect("the calls are made for as long as this runs");
-            let (queue, is_idle, is_awaited, bytes_max) = {
+            let (queue, is_idle, is_awaited, is_announced, bytes_max) = {
                 let state = behind.state.lock();
                 let bytes_max =
                     (state.rate * PARCEL_SECONDS).clamp(PARCEL_BYTES_MIN, PARCEL_BYTES_MAX);
@@ -171,6 +204,7 @@ impl SharedMount {
                     state.queue.clone().filter(|_| state.end() > cut),
                     state.done >= cut,
                     state.awaited > cut,
+                    state.announced > cut,
                     bytes_max,
                 )
             };
@@ -184,12 +218,31 @@ impl SharedMount {
                 continue;
             };
             let (mut data_bytes, mut record_bytes, mut is_full) = (0, 0, false);
-            let entries = queue.entries_after(cut, |entry| {
-                is_full = data_bytes >= bytes_max || record_bytes >= PARCEL_RECORD_BYTES_MAX;
+            let mut entries = queue.entries_after(cut, |entry| {
+                is_full = data_bytes >= bytes_max
+                    || record_bytes >= PARCEL_RECORD_BYTES_MAX
+                    || entry.is_damaged;
                 data_bytes += entry.data_bytes;
                 record_bytes += entry.record.len().max(1);
                 !is_full
             });
+            if is_full && is_idle && entries.is_empty() {
+                return Err(Interruption::Damage);
+            }
+            // The volume must learn soon that its files are incomplete, so no upload goes before the first call.
+            let with_data = entries.iter().position(|entry| entry.data_bytes > 0);
+            let first_bytes_max = if is_awaited {
+                UNAWAITED_INLINE_BYTES_MAX as u64
+            } else {
+                ANNOUNCING_BYTES_MAX
+            };
+            if let Some(count @ 1..) = with_data
+                && !is_announced
+                && data_bytes > first_bytes_max
+            {
+                entries.truncate(count);
+                is_full = true;
+            }
             let is_due = is_full || is_awaited || (is_idle && queue.backlog().1 >= COLLECT_TIME);
             let Some(last) = entries.last().filter(|_| is_due) else {
                 drop(queue);
@@ -202,12 +255,23 @@ impl SharedMount {
                 false => UNAWAITED_INLINE_BYTES_MAX,
             };
             let parcel = blocking(|| Parcel::read(&queue, &entries, inline_bytes_max));
-            let mut parcel = parcel.map_err(|error| SharedError::from(FsError::from(error)))?;
+            let mut parcel = match parcel {
+                Ok(parcel) => parcel,
+                Err(damaged) => {
+                    queue.note_damage(damaged);
+                    cut = entries[0].position - 1;
+                    continue;
+                }
+            };
             let mount = Arc::clone(self);
             // A task of its own, because an upload must not be cancelled.
             room.send(tokio::spawn(async move {
                 let (_, link) = mount.linked().await?;
-                parcel.payload.on(&mount, &link, None).await.map(|_| parcel)
+                parcel
+                    .payload
+                    .on(&mount, &link, mount.queue_waiter())
+                    .await
+                    .map(|_| parcel)
             }));
             // The next parcel grows while this one is uploaded, unless the queue is long.
             if !is_full {
@@ -237,10 +301,8 @@ impl SharedMount {
             while !parcel.is_sent() {
                 match self.make_call(&mut parcel, &mut length).await? {
                     Answer::Done(_) => self.update(|_| behind.state.lock().blocked = None),
-                    Answer::Lost(root) => {
-                        self.strand(root).await?;
-                        return Err(Interruption::Stranded);
-                    }
+                    Answer::Lost(None) => return Err(Interruption::Lost(None, Cause::Rollback)),
+                    Answer::Lost(root) => return Err(Interruption::Lost(root, Cause::Taken)),
                     other => return Err(failure(&other).into()),
                 }
             }
@@ -262,16 +324,21 @@ impl SharedMount {
         let begun = Instant::now();
         loop {
             let (view, link) = self.linked().await?;
-            let Some(data) = parcel.payload.on(self, &link, None).await? else {
+            let Some(data) = parcel.payload.on(self, &link, self.queue_waiter()).await? else {
                 continue;
             };
-            let call = parcel.next_call(length.operations, data);
+            let mut call = parcel.next_call(length.operations, data);
             if let WriteData::Inline(data) = &call.data {
                 self.admit_upload(&link, data.len()).await;
             }
             let (count, asked) = (call.operations.len(), Instant::now());
             let last = call.operations.last().map_or(0, |last| last.position);
-            self.update(|_| self.write_behind.state.lock().sent = last);
+            let end = self.update(|_| {
+                let state = &mut *self.write_behind.state.lock();
+                (state.sent, state.announced) = (last, state.end());
+                state.announced
+            });
+            announce(&mut call.operations, self.identity.mount, end);
             let Some(Reply { sequence, answer }) =
                 link.call((QUEUE_SLOT, 0), Call::Queued(call), None).await
             else {
@@ -280,7 +347,7 @@ impl SharedMount {
             if link.answers_early {
                 self.settle().await?;
             }
-            if self.is_repeated(&answer, begun, None).await
+            if self.is_repeated(&answer, begun, self.queue_waiter()).await
                 || !self.until_visible(&view, sequence).await?
             {
                 continue;

@@ -31,12 +31,23 @@ pub(in crate::volume) fn needs_leader(request: &Request) -> bool {
     }
 }
 
-/// Which of the changes that write-behind has queued a request must see. One that needs the leader always follows the
-/// changes of its own mount.
+/// Whether a request that needs the leader must follow all changes of its own mount, and so fails if these are blocked.
+/// The others must work on a full volume, because they can make room.
+pub(in crate::volume) const fn follows_changes(request: &Request) -> bool {
+    match request {
+        Request::Snapshots { action } => matches!(action, SnapshotAction::Create { .. }),
+        Request::Sync { .. } | Request::Reencrypt => true,
+        _ => false,
+    }
+}
+
+/// Which of the changes that write-behind has queued a request must see.
 pub(in crate::volume) enum Reads {
     Nothing,
     OwnChanges,
     AllChanges,
+    /// As `AllChanges`, and no mount may go on owning a tree.
+    ReleasedTrees,
 }
 
 pub(in crate::volume) const fn reads(request: &Request) -> Reads {
@@ -51,15 +62,15 @@ pub(in crate::volume) const fn reads(request: &Request) -> Reads {
         | Request::Pin { .. }
         | Request::Changes { .. }
         | Request::Watch { waits: false, .. } => Reads::OwnChanges,
-        Request::Quota { .. }
-        | Request::Snapshots {
+        Request::Quota { .. } => Reads::ReleasedTrees,
+        Request::Snapshots {
             action: SnapshotAction::Create { .. },
         } => Reads::AllChanges,
         _ => Reads::Nothing,
     }
 }
 
-/// Has the leader carry out a request, after all that was written on this mount.
+/// Has the leader carry out a request.
 pub(in crate::volume) async fn send(
     mount: &Arc<SharedMount>,
     request: &Request,
@@ -96,7 +107,10 @@ async fn send_until_answered(
     let command = Bytes::from(serde_json::to_vec(request).map_err(failed)?);
     let may_repeat = matches!(request, Request::Sync { .. } | Request::Reencrypt);
     loop {
-        let output = mount.command(command.clone()).await.map_err(failed)?;
+        let output = mount
+            .command_at_once(command.clone())
+            .await
+            .map_err(failed)?;
         match output.and_then(|output| serde_json::from_slice(&output).ok()) {
             Some(Line::Done { answer }) => return Ok(answer),
             // The leader has handed over or was taken over before it could finish.

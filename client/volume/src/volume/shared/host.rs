@@ -267,6 +267,12 @@ impl SharedHost for VolumeHost {
             },
             // The leader needs the other half for the datafiles that it makes of the queue.
             disk_bytes: local.map_or(0, |local| local.disk_bytes_left().unwrap_or(u64::MAX) / 2),
+            cache_bytes: (session.as_ref()).map_or(0, |session| session.cache().queue_bytes_max()),
         }
+    }
+
+    fn note_queue_bytes(&self, bytes: u64) {
+        self.session()
+            .inspect(|session| session.cache().set_queue_bytes(bytes));
     }
 }

@@ -11,6 +11,7 @@ use qsfs_fs::namespace::Ino;
 use qsfs_shared::SharedMount;
 use qsfs_shared::internal::{Subject, VolumeCalls};
 use std::collections::HashMap;
+use std::ops::ControlFlow;
 use std::sync::Arc;
 
 /// The listings that have begun in a local filesystem, by their handles in the replica. `None` stands for a listing
@@ -28,7 +29,28 @@ impl Listings {
         }
     }
 
+    /// A listing that may lack entries fails at its end, so programs get the names that have arrived, and an error.
     pub(super) async fn read(
+        &self,
+        mount: &Arc<SharedMount>,
+        directory: Ino,
+        at: Position,
+    ) -> Outcome<Listing> {
+        let (filesystem, handle) = self.find(mount, directory, at).await?;
+        if let Err(error) = mount.check_listing_whole(directory) {
+            let mut has_more = false;
+            filesystem.readdir(directory, handle, at.offset, false, &mut |_| {
+                has_more = true;
+                ControlFlow::Break(())
+            })?;
+            if !has_more {
+                return Err(error);
+            }
+        }
+        Ok((filesystem, handle))
+    }
+
+    async fn find(
         &self,
         mount: &Arc<SharedMount>,
         directory: Ino,

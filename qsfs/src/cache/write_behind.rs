@@ -1,0 +1,140 @@
+//! What `qsfs cache` says and does about the queue of write-behind, and about the work that it could not send.
+
+use crate::units;
+use anyhow::Context as _;
+use qsfs_volume::internal::{
+    INCOMPLETE_SUFFIX, export_queue, note_tree_exported, queue_bytes, queue_dir, stranded_trees,
+    unexported_trees,
+};
+use qsfs_volume::store::layout::StateDir;
+use std::fs::{self, File, FileTimes};
+use std::io;
+use std::os::unix::ffi::OsStrExt as _;
+use std::os::unix::fs::{MetadataExt as _, lchown, symlink};
+use std::path::{Path, PathBuf};
+
+/// Says where the stranded work of write-behind is; `None` if there is none.
+pub(super) fn describe_trees(state: &StateDir) -> Option<String> {
+    let line = |tree: &PathBuf| {
+        format!(
+            "  {} ({})\n",
+            tree.display(),
+            units::bytes(size_of_tree(tree).bytes)
+        )
+    };
+    let lines: String = stranded_trees(state).iter().map(line).collect();
+    (!lines.is_empty()).then(|| {
+        format!(
+            "kept aside: changes that --write-behind could not send; the log of the mount says why. They are ordinary \
+             files in\n{lines}copy what you need, and then run: qsfs cache discard --state-dir {}\n",
+            state.root().display()
+        )
+    })
+}
+
+/// Describes the queue of a state directory that no mount uses; `None` if there is none.
+pub(super) fn describe_left_queue(state: &StateDir) -> Option<String> {
+    queue_bytes(state).map(|bytes| {
+        format!(
+            "left queue: the volume may lack up to {} that a mount with --write-behind has queued; the next mount with \
+             --shared and this state directory sends them\n",
+            units::bytes(bytes)
+        )
+    })
+}
+
+/// What a directory has, with all that is below it.
+#[derive(Debug, Default, Clone, Copy)]
+pub(super) struct TreeSize {
+    pub(super) bytes: u64,
+    /// The number of files that lack some of their bytes.
+    pub(super) incomplete: usize,
+}
+
+/// Leaves out what cannot be read.
+pub(super) fn size_of_tree(top: &Path) -> TreeSize {
+    let (mut size, mut directories) = (TreeSize::default(), vec![top.to_owned()]);
+    while let Some(directory) = directories.pop() {
+        for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
+            match entry.metadata() {
+                Ok(found) if found.is_dir() => directories.push(entry.path()),
+                Ok(found) => size.bytes += found.len(),
+                Err(_) => {}
+            }
+            size.incomplete += usize::from(
+                entry
+                    .file_name()
+                    .as_bytes()
+                    .ends_with(INCOMPLETE_SUFFIX.as_bytes()),
+            );
+        }
+    }
+    size
+}
+
+/// Copies the stranded trees below `target`, and the files of a left queue if `is_unmounted`. Returns the directories
+/// that have them now. Blocking.
+pub(super) fn export(
+    state: &StateDir,
+    is_unmounted: bool,
+    target: &Path,
+) -> anyhow::Result<Vec<PathBuf>> {
+    let (mut written, unexported) = (Vec::new(), unexported_trees(state));
+    for tree in stranded_trees(state) {
+        let name = tree.file_name().unwrap_or_default().to_string_lossy();
+        let copy = target.join(name.trim_end_matches("-exported"));
+        let copying = || format!("copying {} to {}", tree.display(), copy.display());
+        // A directory gets its name only when it is complete, so the same command continues.
+        if !copy.exists() {
+            let unfinished = tempfile::tempdir_in(target).with_context(copying)?;
+            copy_tree(&tree, &unfinished.path().join("tree")).with_context(copying)?;
+            fs::rename(unfinished.path().join("tree"), &copy).with_context(copying)?;
+            File::open(target)
+                .and_then(|target| target.sync_all())
+                .with_context(copying)?;
+        }
+        if unexported.contains(&tree) {
+            note_tree_exported(&tree).with_context(copying)?;
+        }
+        written.push(copy);
+    }
+    if is_unmounted && queue_bytes(state).is_some() {
+        let queue = queue_dir(state);
+        let exported = export_queue(&queue, &target.join("queue"));
+        written.extend(
+            exported
+                .with_context(|| format!("exporting {}", queue.display()))?
+                .trees,
+        );
+    }
+    Ok(written)
+}
+
+/// Copies like `cp -a`, and syncs the copies. Owners are kept as far as this user may.
+fn copy_tree(from: &Path, to: &Path) -> io::Result<()> {
+    let found = fs::symlink_metadata(from)?;
+    if found.is_symlink() {
+        return symlink(fs::read_link(from)?, to);
+    }
+    let copy = if found.is_dir() {
+        fs::create_dir(to)?;
+        for entry in fs::read_dir(from)? {
+            let name = entry?.file_name();
+            copy_tree(&from.join(&name), &to.join(&name))?;
+        }
+        File::open(to)?
+    } else {
+        let mut copy = File::create_new(to)?;
+        io::copy(&mut File::open(from)?, &mut copy)?;
+        copy
+    };
+    // The target may be a filesystem that keeps neither owners nor modes.
+    let _ = lchown(to, Some(found.uid()), Some(found.gid()));
+    let _ = copy.set_permissions(found.permissions());
+    let _ = copy.set_times(
+        FileTimes::new()
+            .set_accessed(found.accessed()?)
+            .set_modified(found.modified()?),
+    );
+    copy.sync_all()
+}
