@@ -141,10 +141,6 @@ fn as_headers(fields: &FormFields) -> S3Result<HeaderMap> {
         }
     }
     guard::check_size(&headers, None)?;
-    // A type that followed from the key would let visitors upload web pages.
-    headers
-        .entry(CONTENT_TYPE)
-        .or_insert(HeaderValue::from_static("binary/octet-stream"));
     Ok(headers)
 }
 

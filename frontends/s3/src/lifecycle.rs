@@ -77,6 +77,7 @@ fn check_rule(rule: &LifecycleRule) -> S3Result {
         ))
     };
     let filter = rule.filter.clone().unwrap_or_default();
+    let is_and_empty = filter.and == Some(dto::LifecycleRuleAndOperator::default());
     let conditions = [
         rule.prefix
             .as_ref()
@@ -93,11 +94,11 @@ fn check_rule(rule: &LifecycleRule) -> S3Result {
     let abort = rule.abort_incomplete_multipart_upload.as_ref();
     let abort_days = abort.map(|abort| abort.days_after_initiation.unwrap_or_default());
     let filter = filter_of(rule);
-    let needs_object = filter.tags.is_some()
-        || filter
-            .object_size_greater_than
-            .or(filter.object_size_less_than)
-            .is_some();
+    let sizes = [
+        filter.object_size_greater_than,
+        filter.object_size_less_than,
+    ];
+    let needs_object = filter.tags.is_some() || sizes != [None; 2];
     if rule.transitions.is_some() || rule.noncurrent_version_transitions.is_some() {
         Err(not_offered("transitions to other storage classes"))
     } else if ![
@@ -107,6 +108,14 @@ fn check_rule(rule: &LifecycleRule) -> S3Result {
     .contains(&rule.status.as_str())
     {
         malformed("its status must be Enabled or Disabled")
+    } else if rule.filter.is_none() && rule.prefix.is_none() {
+        malformed("it needs a Filter, which is empty for the whole bucket")
+    } else if is_and_empty {
+        malformed("And needs a condition")
+    } else if filter.tags.iter().flatten().any(|tag| tag.key.is_none()) {
+        malformed("a tag needs a Key")
+    } else if sizes.into_iter().flatten().any(|size| size < 0) {
+        invalid("a size must not be negative")
     } else if conditions.into_iter().filter(|is_set| *is_set).count() > 1 {
         malformed("several conditions must be joined by And")
     } else if date.is_some() && days.is_some() {

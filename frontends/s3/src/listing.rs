@@ -120,18 +120,21 @@ impl SortedDirectory {
     }
 }
 
-/// Returns at most `count` keys, each with its object, or with `None` if it is a common prefix. Blocking.
+/// Returns at most `count` keys, each with its object, or with `None` if it is a common prefix. `visit` gets
+/// the inodes on which the page depends. Blocking.
 pub(crate) fn list(
     filesystem: &FileSystem,
     root: Ino,
     query: ListQuery<'_>,
     count: usize,
+    mut visit: impl FnMut(Ino),
 ) -> Result<Vec<(String, Option<StoredObject>)>, FsError> {
     let namespace = filesystem.namespace();
     let mut first = query.next_after(query.after).max(query.prefix.into());
     let seek_root = |first: &[u8]| SortedDirectory::seek(namespace, root, String::new(), first);
     let mut open = vec![seek_root(&first)?];
     let mut listed = Vec::new();
+    visit(root);
     while let Some(directory) = open.last_mut().filter(|_| listed.len() < count) {
         let Some((name, ino)) = directory.next(namespace)? else {
             open.pop();
@@ -163,6 +166,7 @@ pub(crate) fn list(
             (object.metadata.headers, object.metadata.upload) = Default::default();
             listed.push((key.clone(), Some(object)));
         }
+        visit(ino);
         if is_directory {
             open.push(SortedDirectory::seek(namespace, ino, key, &first)?);
         }
@@ -230,7 +234,7 @@ mod tests {
                 let matching = keys.iter().filter(|key| key.starts_with(prefix));
                 let sorted: BTreeSet<_> = matching.map(|key| query.common_prefix(key).unwrap_or(key)).collect();
                 let expected: Vec<_> = sorted.into_iter().filter(|key| *key > query.after).take(*count).collect();
-                let listed = list(&filesystem, Ino::ROOT, query, *count).unwrap();
+                let listed = list(&filesystem, Ino::ROOT, query, *count, drop).unwrap();
                 prop_assert_eq!(Vec::from_iter(listed.iter().map(|(key, _)| key)), expected, "{:?}", query);
             }
         }

@@ -27,6 +27,9 @@ pub(crate) const CONTENT_HEADERS: [&str; 6] = [
 ];
 /// All data of a volume is encrypted with AES-256, so a client may ask for that.
 pub(crate) const ENCRYPTION_HEADER: &str = "x-amz-server-side-encryption";
+/// The type of an upload that names none, as at AWS. A type that followed from the key would let visitors upload web
+/// pages.
+const UPLOAD_TYPE: &str = "binary/octet-stream";
 const USER_PREFIX: &str = "x-amz-meta-";
 /// The limit on the names and values of the user metadata of an object. AWS allows 2 KiB.
 const USER_BYTES_MAX: usize = 8 << 10;
@@ -94,6 +97,13 @@ pub(crate) struct StoredObject {
 }
 
 impl StoredObject {
+    /// Returns the content type that the object has unless one is stored with it. Only the type of a file that a mount
+    /// has written follows from its name.
+    pub(crate) fn default_type(&self, key: &str) -> &'static str {
+        let of_name = mime_guess::from_path(key).first_raw();
+        of_name.filter(|_| !self.is_as_put).unwrap_or(UPLOAD_TYPE)
+    }
+
     /// Returns `None` if this inode is no object. A directory is an object if it was put as one, or if it is empty.
     pub(crate) fn read(filesystem: &FileSystem, file: Attributes) -> Result<Option<Self>, FsError> {
         let is_file = match file.kind() {
@@ -227,6 +237,10 @@ pub(crate) fn stored_headers(headers: &HeaderMap) -> S3Result<TextMap> {
             .collect();
         stored.extend((!own.is_empty()).then(|| (name, own.join(",").trim().to_owned())));
     }
+    // The type is stored, so that root's copy of the file has it too.
+    stored
+        .entry("content-type".to_owned())
+        .or_insert_with(|| UPLOAD_TYPE.to_owned());
     let user_bytes = stored
         .iter()
         .filter_map(|(name, value)| Some(name.strip_prefix(USER_PREFIX)?.len() + value.len()));

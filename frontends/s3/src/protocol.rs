@@ -9,3 +9,4 @@ pub(crate) mod headers;
 pub(crate) mod signature;
 pub(crate) mod url;
 pub(crate) mod xml;
+mod xml_schema;

@@ -98,6 +98,9 @@ impl HttpService {
         for status in ["500", "503", "507"] {
             qsfs_metrics::s3_responses(status, 0);
         }
+        for kind in ["object", "upload"] {
+            qsfs_metrics::s3_expired(kind, 0);
+        }
         Self {
             store,
             domains: BucketDomains([domains, &["localhost".to_owned()]].concat()),
@@ -118,7 +121,7 @@ impl HttpService {
         let host_bucket =
             header(&head.headers, "host").and_then(|host| self.domains.bucket_of(host));
         if host_bucket.is_none() && head.uri.path() == READY_PATH {
-            let status = match self.store.mount.report().problem.is_empty() {
+            let status = match self.store.mount.link_problem().is_none() {
                 true => StatusCode::OK,
                 false => StatusCode::SERVICE_UNAVAILABLE,
             };

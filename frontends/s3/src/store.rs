@@ -2,6 +2,7 @@
 
 pub(crate) mod contents;
 mod expiry;
+mod moves;
 mod quota;
 mod receive;
 #[cfg(test)]
@@ -29,10 +30,13 @@ use qsfs_shared::{Change, SharedError, SharedMount};
 use s3s::{S3Error, S3Result, s3_error};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::block_in_place;
+
+/// Keys with their objects, or with `None` for common prefixes.
+type ListedPage = Vec<(String, Option<StoredObject>)>;
 
 pub(crate) const UMASK: u32 = 0o022;
 /// The number of changes that one request has on their way. Other requests get the rest of the mount's slots.
@@ -85,7 +89,7 @@ pub(crate) fn owner_of(file: &Attributes) -> Caller {
     Caller {
         uid: file.uid,
         gid: file.gid,
-        now: Time::now(),
+        now: Time::for_files(),
     }
 }
 
@@ -262,17 +266,47 @@ impl<V: VolumeCalls> ObjectStore<V> {
         Ok((place, object))
     }
 
-    /// See [`listing::list`].
+    /// See [`listing::list`]. Fails if the page may lack the work of an owner that is gone.
     pub(crate) async fn list(
         &self,
         root: Ino,
         query: ListQuery<'_>,
         count: usize,
-    ) -> S3Result<Vec<(String, Option<StoredObject>)>> {
-        let listed = self.mount.look_at(Some(Subject::Everything), |filesystem| {
-            block_in_place(|| listing::list(filesystem, root, query, count))
-        });
-        listed.await.map_err(from_volume)
+    ) -> S3Result<ListedPage> {
+        let (page, trees) = self.list_arrived(root, query, count).await?;
+        for tree in trees {
+            self.mount.check_listing_whole(tree).map_err(from_volume)?;
+        }
+        Ok(page)
+    }
+
+    /// Returns a page with all that living owners had queued for it, and the roots of the trees that it touches.
+    async fn list_arrived(
+        &self,
+        root: Ino,
+        query: ListQuery<'_>,
+        count: usize,
+    ) -> S3Result<(ListedPage, BTreeSet<Ino>)> {
+        let (mut known_trees, mut first_owners) = (BTreeSet::new(), None);
+        loop {
+            let mut trees = BTreeSet::new();
+            let listed = self.mount.look_at(Some(Subject::Everything), |filesystem| {
+                // A tree that begins during a wait has only work that is newer than the request.
+                let owners = first_owners.get_or_insert_with(|| filesystem.namespace().owners());
+                let visit = |ino| trees.extend(owners.of(ino).map(|tree| tree.root));
+                block_in_place(|| listing::list(filesystem, root, query, count, visit))
+            });
+            let listed = listed.await.map_err(from_volume)?;
+            if trees.is_subset(&known_trees) {
+                return Ok((listed, trees));
+            }
+            for tree in trees.into_iter().filter(|tree| known_trees.insert(*tree)) {
+                self.mount
+                    .catch_up_with_tree(tree)
+                    .await
+                    .map_err(from_volume)?;
+            }
+        }
     }
 
     /// Checks the conditions of a change. The leader then makes the change only if it finds the returned state.
@@ -314,7 +348,7 @@ impl<V: VolumeCalls> ObjectStore<V> {
                 ));
             }
         };
-        (metadata.mtime, metadata.marked) = (Time::now(), true);
+        (metadata.mtime, metadata.marked) = (Time::for_files(), true);
         let mut xattrs = vec![xattr(OBJECT_XATTR, metadata)];
         // A directory is not replaced, so its former settings must be overwritten.
         let is_kept = place.path.is_directory;

@@ -242,6 +242,14 @@ class Objects(BucketTest):
         self.put("a", ContentType="image/png")
         self.assertEqual(self.attributes("a"), {"ContentType": "image/png", "Metadata": {}})
 
+    def test_only_the_type_of_a_file_from_a_mount_follows_from_its_name(self) -> None:
+        self.put("upload.html")
+        self.copy("upload.html", "copy.svg")
+        (self.directory / "page.html").write_bytes(b"page")
+        self.copy("page.html", "page.bak")
+        types = [self.head(key)["ContentType"] for key in ["upload.html", "copy.svg", "page.html", "page.bak"]]
+        self.assertEqual(types, ["binary/octet-stream"] * 2 + ["text/html"] * 2)
+
     def test_a_copy_is_independent_and_keeps_or_replaces_the_metadata(self):
         source = "a b+é%2F?"
         etag = self.put(source, b"first", Tagging="k=v", **ATTRIBUTES)["ETag"]

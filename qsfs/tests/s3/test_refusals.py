@@ -5,6 +5,44 @@ import os
 from gateway import MIB, BucketTest, complete, qsfs, s3, send_signed, upload_parts
 
 
+class Schemas(BucketTest):
+    def test_a_mistyped_lifecycle_rule_gets_no_other_meaning(self) -> None:
+        days = "<Expiration><Days>1</Days></Expiration>"
+        for rule, cause in [
+            (f"<Filter><ObjectSizeGreaterThan>100MB</ObjectSizeGreaterThan></Filter>{days}", b"whole number"),
+            ("<Filter/><Expiration><Days>1,095</Days></Expiration>", b"whole number"),
+            ("<Filter/><Expiration><Days>1.5</Days></Expiration>", b"whole number"),
+            (f"<Filter>tmp/</Filter>{days}", b"Filter has text"),
+            (f"<Filter><![CDATA[tmp/]]></Filter>{days}", b"Filter has text"),
+            (f"<Filter><Prefix/>tmp/</Filter>{days}", b"Filter has text"),
+            (f'<Filter Prefix="tmp/"/>{days}', b"attribute"),
+            (f'<Filter><Prefix value="tmp/"/></Filter>{days}', b"attribute"),
+            (f"<Filter><And/></Filter>{days}", b"needs a condition"),
+            (f"<Filter/>{days}</Rule><Prefix>tmp/</Prefix><Rule>", b"only the elements Rule"),
+            (days, b"needs a Filter"),
+        ]:
+            body = f"<LifecycleConfiguration><Rule><Status>Enabled</Status>{rule}</Rule></LifecycleConfiguration>"
+            reply = send_signed("PUT", f"/{self.bucket}?lifecycle", body.encode())
+            self.assertEqual(reply.status, 400, rule)
+            self.assertIn(b"MalformedXML", reply.body)
+            self.assertIn(cause, reply.body)
+        with self.refused("NoSuchLifecycleConfiguration"):
+            s3.get_bucket_lifecycle_configuration(Bucket=self.bucket)
+
+    def test_other_documents_must_fit_their_schema_too(self) -> None:
+        self.put("a")
+        cors = "<AllowedMethod>GET</AllowedMethod><AllowedOrigin>*</AllowedOrigin><MaxAgeSeconds>1h</MaxAgeSeconds>"
+        for method, path, body in [
+            ("PUT", "?cors", f"<CORSConfiguration><CORSRule>{cors}</CORSRule></CORSConfiguration>"),
+            ("PUT", "/a?tagging", "<Tagging><TagSet><tag><Key>k</Key><Value>v</Value></tag></TagSet></Tagging>"),
+            ("PUT", "/a?tagging", "<Tagging><TagSet>k=v</TagSet></Tagging>"),
+            ("POST", "?delete", "<Delete><Object><Key>a</Key>/b</Object></Delete>"),
+            ("POST", "?delete", "<Delete><Object><Key>a</Key><Size>4kB</Size></Object></Delete>"),
+        ]:
+            self.assertIn(b"MalformedXML", send_signed(method, f"/{self.bucket}{path}", body.encode()).body, body)
+        self.assertEqual(self.keys(), ["a"])
+
+
 class Keys(BucketTest):
     def test_a_key_that_is_no_path_is_refused(self):
         self.put("source")

@@ -73,7 +73,7 @@ pub(super) async fn create_bucket(
         },
         contents: PathContents::Directory,
         umask: UMASK,
-        mtime: Time::now(),
+        mtime: Time::for_files(),
         xattrs,
     };
     let root = store.mount.getattr(Ino::ROOT).await.map_err(from_volume)?;

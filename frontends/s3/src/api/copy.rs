@@ -81,6 +81,10 @@ pub(super) async fn copy_object(
     let source = find_source(store, request, &input.copy_source).await?;
     let kind = ChecksumKind::of_request(headers)?;
     let mut metadata = source.metadata.clone();
+    if let dto::CopySource::Bucket { key, .. } = &input.copy_source {
+        let kind = metadata.headers.entry("content-type".to_owned());
+        kind.or_insert_with(|| source.default_type(key).to_owned());
+    }
     let is_itself = matches!(&input.copy_source, dto::CopySource::Bucket { bucket, key, .. }
         if **bucket == input.bucket && **key == input.key);
     if replaces(request, "x-amz-metadata-directive")? {

@@ -31,18 +31,14 @@ impl ObjectHeaders {
         }
     }
 
-    fn of(key: &str, metadata: &ObjectMetadata) -> Self {
+    fn of(key: &str, object: &StoredObject) -> Self {
+        let metadata = &object.metadata;
         let mut headers = Self::default();
         headers.set("last-modified", format_date(&metadata.last_modified()));
         headers.set("x-content-type-options", "nosniff");
         headers.set("etag", format!("\"{}\"", metadata.etag));
         headers.set("accept-ranges", "bytes");
-        headers.set(
-            "content-type",
-            mime_guess::from_path(key)
-                .first_raw()
-                .unwrap_or("binary/octet-stream"),
-        );
+        headers.set("content-type", object.default_type(key));
         for (name, value) in metadata
             .headers
             .iter()
@@ -117,7 +113,7 @@ async fn describe(
 ) -> S3Result<(StoredObject, Range<u64>, HeaderMap)> {
     let (bucket, object) = store.readable_object(request, bucket, key).await?;
     let metadata = &object.metadata;
-    let mut headers = ObjectHeaders::of(key, metadata);
+    let mut headers = ObjectHeaders::of(key, &object);
     for (name, value) in &request.target.query.0 {
         if let Some(name) = name
             .strip_prefix("response-")
@@ -165,8 +161,15 @@ async fn describe(
         headers.set("x-amz-tagging-count", tags.len().to_string());
     }
     let rules = store.lifecycle(bucket.ino).await?;
-    if let Some(expiration) = rules.expiration_header(AgingObject::new(key, &object.file), &tags) {
-        headers.set("x-amz-expiration", expiration);
+    if rules
+        .expiry(AgingObject::new(key, &object.file), Some(&tags))
+        .is_some()
+    {
+        let (aging, _) = store.aging(bucket.ino, key, &object.file).await?;
+        headers.set(
+            "x-amz-expiration",
+            rules.expiration_header(aging, &tags).unwrap_or_default(),
+        );
     }
     Ok((object, range, headers.0))
 }

@@ -1,5 +1,6 @@
 //! Corrects the XML that s3s reads and writes, so that every key arrives unchanged.
 
+use super::xml_schema::SchemaCheck;
 use quick_xml::Reader;
 use quick_xml::escape::escape;
 use quick_xml::events::Event;
@@ -17,7 +18,8 @@ fn malformed(why: impl Display) -> S3Error {
     )
 }
 
-/// Replaces CDATA sections, which s3s would drop, and references to characters, some of which it would refuse.
+/// Replaces CDATA sections, which s3s would drop, and references to characters, some of which it would refuse. Fails
+/// for XML that does not fit the schema.
 pub(crate) fn simplified(sent: &[u8]) -> S3Result<String> {
     let sent = str::from_utf8(sent)
         .map_err(malformed)?
@@ -26,6 +28,7 @@ pub(crate) fn simplified(sent: &[u8]) -> S3Result<String> {
     let mut simple = String::with_capacity(sent.len());
     let mut elements = 0;
     let mut start = 0;
+    let mut schema = SchemaCheck::new();
     loop {
         let event = reader.read_event().map_err(malformed)?;
         let end = reader.buffer_position().try_into().map_err(malformed)?;
@@ -34,6 +37,18 @@ pub(crate) fn simplified(sent: &[u8]) -> S3Result<String> {
             .ok_or_else(|| malformed("a character is cut"))?;
         start = end;
         elements += usize::from(matches!(event, Event::Start(_) | Event::Empty(_)));
+        let checked = match &event {
+            Event::Start(element) => schema.begin(element),
+            Event::Empty(element) => schema.begin(element).and_then(|()| schema.end()),
+            Event::End(_) => schema.end(),
+            Event::CData(data) => schema.text(&data.decode().map_err(malformed)?),
+            Event::GeneralRef(name) if let Ok(Some(char)) = name.resolve_char_ref() => {
+                schema.text(char.encode_utf8(&mut [0; 4]))
+            }
+            Event::Text(_) | Event::GeneralRef(_) => schema.text(raw),
+            _ => Ok(()),
+        };
+        checked.map_err(malformed)?;
         match event {
             _ if elements > ELEMENTS_MAX => return Err(malformed("it has too many elements")),
             Event::Eof => return Ok(simple),

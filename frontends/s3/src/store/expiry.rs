@@ -4,9 +4,12 @@
 
 use super::{CHANGES_AT_ONCE, ObjectPlace, ObjectStore};
 use crate::conditions::Conditions;
+use crate::error::from_volume;
 use crate::key::ObjectPath;
 use crate::lifecycle::{AgingObject, DAY_SECONDS, LIFECYCLE_XATTR, Lifecycle};
 use crate::listing::ListQuery;
+use crate::metadata::timestamp;
+use crate::protocol::headers::format_date;
 use futures::{StreamExt, TryStreamExt, stream};
 use qsfs_fs::namespace::{Attributes, Ino};
 use qsfs_shared::internal::VolumeCalls;
@@ -50,7 +53,7 @@ impl<V: VolumeCalls> ObjectStore<V> {
                 let rules = self.lifecycle(bucket.ino).await.unwrap_or_default();
                 let state = (now / DAY_SECONDS, rules);
                 if last.get(&bucket.ino) != Some(&state)
-                    && let Err(error) = self.expire_in(bucket, &state.1, now).await
+                    && let Err(error) = self.expire_in((&name, bucket), &state.1, now).await
                 {
                     tracing::info!(bucket = name, %error, "cannot remove expired objects now");
                 } else if !state.1.0.is_empty() {
@@ -63,7 +66,7 @@ impl<V: VolumeCalls> ObjectStore<V> {
 
     pub(super) async fn expire_in(
         &self,
-        bucket: Attributes,
+        (name, bucket): (&str, Attributes),
         rules: &Lifecycle,
         now: i64,
     ) -> S3Result {
@@ -76,7 +79,7 @@ impl<V: VolumeCalls> ObjectStore<V> {
                     after: &after,
                     ..ListQuery::default()
                 };
-                let page = self.list(bucket.ino, query, PAGE_KEYS).await?;
+                let (page, _) = self.list_arrived(bucket.ino, query, PAGE_KEYS).await?;
                 let Some((last, _)) = page.last() else { break };
                 after.clone_from(last);
                 let due = Vec::from_iter(page.into_iter().filter_map(|(key, object)| {
@@ -85,15 +88,17 @@ impl<V: VolumeCalls> ObjectStore<V> {
                 }));
                 tokio::time::sleep((begun.elapsed() * (SCAN_PART - 1)).min(LOOK_EVERY)).await;
                 let due = stream::iter(due).map(Ok);
-                due.try_for_each_concurrent(CHANGES_AT_ONCE, |key| self.expire(bucket, key, now))
-                    .await?;
+                due.try_for_each_concurrent(CHANGES_AT_ONCE, |key| {
+                    self.expire((name, bucket), key, now)
+                })
+                .await?;
             }
         }
         Ok(())
     }
 
     /// The object and the rules may have changed since the page was read.
-    async fn expire(&self, root: Attributes, key: String, now: i64) -> S3Result {
+    async fn expire(&self, (bucket, root): (&str, Attributes), key: String, now: i64) -> S3Result {
         let place = ObjectPlace {
             root,
             path: ObjectPath::parse(&key)?,
@@ -101,14 +106,21 @@ impl<V: VolumeCalls> ObjectStore<V> {
         let Some(object) = self.find(&place).await? else {
             return Ok(());
         };
-        let tags = self.tags(object.file.ino).await?;
-        let rules = self.lifecycle(root.ino).await?;
-        if rules
-            .expiry(AgingObject::new(&key, &object.file), Some(&tags))
-            .is_none_or(|(time, _)| time > now)
-        {
+        // A removal would strand the work of an owner that is away.
+        let is_complete = self.mount.catch_up_with_tree(object.file.ino).await;
+        if !is_complete.map_err(from_volume)? {
             return Ok(());
         }
+        let tags = self.tags(object.file.ino).await?;
+        let rules = self.lifecycle(root.ino).await?;
+        let (aging, moved) = self.aging(root.ino, &key, &object.file).await?;
+        let expiry = rules.expiry(aging, Some(&tags));
+        let Some((_, rule)) = expiry.filter(|(time, _)| *time <= now) else {
+            if expiry.is_some() {
+                self.note_moves(moved).await;
+            }
+            return Ok(());
+        };
         let unchanged = Conditions {
             last_modified: Some(object.metadata.last_modified()),
             if_match: Some(object.metadata.etag),
@@ -117,7 +129,20 @@ impl<V: VolumeCalls> ObjectStore<V> {
         match self.remove(root, &key, &unchanged).await {
             Err(error) if *error.code() == S3ErrorCode::ServiceUnavailable => Err(error),
             // An immutable file must not keep the others.
-            _ => Ok(()),
+            Err(_) => Ok(()),
+            Ok(()) => {
+                let (bytes, changed) = (aging.size, format_date(&timestamp(aging.changed)));
+                tracing::info!(
+                    bucket,
+                    key,
+                    rule,
+                    bytes,
+                    changed,
+                    "a lifecycle rule has removed an object"
+                );
+                qsfs_metrics::s3_expired("object", 1);
+                Ok(())
+            }
         }
     }
 }

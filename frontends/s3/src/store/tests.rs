@@ -14,6 +14,7 @@ use qsfs_fs::filesystem::{
     AttributeChange, ExpectedFile, FileSystem, FileSystemOptions, PathContents, PutPath, TimeChange,
 };
 use qsfs_fs::internal::{OBJECT_XATTR, UMASK_XATTR};
+use qsfs_fs::namespace::RenameMode;
 use qsfs_fs::namespace::{Attributes, Ino, Time};
 use qsfs_volume::internal::UnsharedCalls;
 use s3s::dto::BucketLifecycleConfiguration;
@@ -207,10 +208,50 @@ async fn rules_expire_exactly_their_objects_at_the_midnight_after_their_days() {
     ] {
         bucket
             .store
-            .expire_in(bucket.root, &rules, now)
+            .expire_in(("bucket", bucket.root), &rules, now)
             .await
             .unwrap();
         assert_eq!(bucket.keys().await.join(" "), left);
+    }
+}
+
+/// The files in a directory that was moved into `trash/` were removed in the first night.
+#[tokio::test(flavor = "multi_thread")]
+async fn the_days_count_from_the_move_of_a_directory_even_if_it_stays_in_use() {
+    let bucket = Bucket::new();
+    let on_day = |day: i64| at(day * DAY_SECONDS);
+    let filesystem = &bucket.filesystem;
+    let mkdir = |parent, name: &[u8]| {
+        filesystem
+            .mkdir(parent, name, 0o755, on_day(1))
+            .unwrap()
+            .ino
+    };
+    let create =
+        |parent, name: &[u8], day| filesystem.create(parent, name, 0o644, on_day(day)).unwrap();
+    let [trash, project] = [&b"trash"[..], b"project"].map(|name| mkdir(bucket.root.ino, name));
+    create(mkdir(project, b"below"), b"report", 1);
+    create(mkdir(trash, b"unmoved"), b"old", 1);
+    create(trash, b"z", 100);
+    let (from, to) = ((bucket.root.ino, &b"project"[..]), (trash, &b"project"[..]));
+    filesystem
+        .rename(from, to, RenameMode::Replace, on_day(40))
+        .unwrap();
+    let rule = "<Prefix>trash/</Prefix><Expiration><Days>30</Days></Expiration>";
+    let rules = bucket.set_rules(&[rule]).await;
+    for (day, is_report_kept) in [(41, true), (70, true), (71, false)] {
+        let now = day * DAY_SECONDS;
+        let expiring = bucket.store.expire_in(("bucket", bucket.root), &rules, now);
+        expiring.await.unwrap();
+        let keys = bucket.keys().await;
+        let has = |key: &str| keys.iter().any(|known| known == key);
+        assert_eq!(
+            has("trash/project/below/report"),
+            is_report_kept,
+            "on day {day}"
+        );
+        assert!(!has("trash/unmoved/old") && has("trash/z"));
+        create(project, day.to_string().as_bytes(), day);
     }
 }
 

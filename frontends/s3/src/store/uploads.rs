@@ -139,7 +139,7 @@ impl<V: VolumeCalls> ObjectStore<V> {
             target: upload_target(bucket.ino, &id),
             contents: PathContents::Directory,
             umask: UPLOAD_UMASK,
-            mtime: Time::now(),
+            mtime: Time::for_files(),
             xattrs: vec![xattr(UPLOAD_XATTR, record)],
         };
         // The owner of one bucket must not see the parts of another through a mount.
@@ -305,12 +305,14 @@ impl<V: VolumeCalls> ObjectStore<V> {
             let rules = self.lifecycle(bucket).await?;
             for upload in self.uploads(bucket).await? {
                 let record = self.upload_record(&upload).await?;
-                let end = record.and_then(|record| {
-                    rules.abort_time(&record.key, upload.attributes.btime.seconds)
-                });
-                if upload.attributes.mtime.seconds < oldest || end.is_some_and(|end| end <= now) {
-                    tracing::info!(upload.id, "removing an abandoned upload");
+                let key = record.map(|record| record.key);
+                let end = (key.as_ref())
+                    .and_then(|key| rules.abort_time(key, upload.attributes.btime.seconds));
+                let is_by_rule = end.is_some_and(|end| end <= now);
+                if upload.attributes.mtime.seconds < oldest || is_by_rule {
+                    tracing::info!(upload.id, key, is_by_rule, "removing an abandoned upload");
                     self.remove_xattr(&upload.attributes, UPLOAD_XATTR).await?;
+                    qsfs_metrics::s3_expired("upload", 1);
                 }
                 if self.upload_record(&upload).await?.is_none() {
                     self.remove_upload(&upload).await?;
