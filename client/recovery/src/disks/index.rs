@@ -253,7 +253,8 @@ impl PieceIndex {
     fn add_datafile(&self, at: usize, file: u32) -> Result<(), DiskError> {
         let disk = &self.disks[at];
         let path = disk.namespace.path_of(file);
-        let mut stripes = BTreeMap::<StripeKey, Vec<IndexedEntry>>::new();
+        // A file of small pushes has many stripes. A map of them would take far more memory, which is not returned.
+        let mut found = Vec::new();
         let listed = disk.namespace.list(file, &mut |entry| {
             let is_wanted = |key: &PieceKey| {
                 let volumes = self.volumes.as_ref();
@@ -264,15 +265,17 @@ impl PieceIndex {
             };
             disk.entries.fetch_add(1, Ordering::Relaxed);
             disk.fingerprint.fetch_add(entry.version, Ordering::Relaxed);
-            let entries = stripes.entry(StripeKey::of(key)).or_default();
-            entries.push(IndexedEntry {
-                shard: key.shard,
-                piece: key.piece,
-                version: entry.version,
-                is_deleted: entry.is_deleted,
-                offset: entry.value_offset,
-                bytes: entry.value_bytes,
-            });
+            found.push((
+                StripeKey::of(key),
+                IndexedEntry {
+                    shard: key.shard,
+                    piece: key.piece,
+                    version: entry.version,
+                    is_deleted: entry.is_deleted,
+                    offset: entry.value_offset,
+                    bytes: entry.value_bytes,
+                },
+            ));
         });
         match listed {
             // What looked damaged before may have been an entry that an agent was writing.
@@ -291,7 +294,10 @@ impl PieceIndex {
         }
         let prefix = entries_prefix(at);
         let opened = self.volumes.as_ref().and_then(|_| File::open(&path).ok());
-        for (stripe, entries) in stripes {
+        found.sort_unstable_by_key(|(stripe, entry)| (*stripe, entry.offset));
+        for of_stripe in found.chunk_by(|one, other| one.0 == other.0) {
+            let stripe = of_stripe[0].0;
+            let entries = Vec::from_iter(of_stripe.iter().map(|(_, entry)| *entry));
             let key = [stripe.after(&prefix), file.to_be_bytes().to_vec()].concat();
             self.table.insert(&key, &entries)?;
             if let Some(opened) = &opened {
