@@ -85,10 +85,12 @@ for name in cache offline failover; do
   qsfs umount m/photos
 done
 qsfs volume create team --survive location=1
-for name in shared-mounts write-behind; do
-  page "$name"
-  qsfs umount m/team
-done
+page shared-mounts
+qsfs umount m/team
+# Nothing is stranded here, so there is nothing to discard.
+page write-behind 'qsfs cache discard --state-dir S --apply' : '--state-dir S' '--state-dir laptop' TARGET rescued \
+  --write-behind '--write-behind --state-dir laptop'
+qsfs umount m/team
 
 page s3 'qsfs s3 serve photos --kit photos.kit' \
   'qsfs s3 serve photos --kit photos.kit --listen '"$s3"' & gateway=$!; trap "kill $gateway; wait" EXIT

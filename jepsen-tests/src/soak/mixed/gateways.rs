@@ -25,7 +25,7 @@ const PART_BYTES: usize = 5 << 20;
 const POLICY: &str = r#"{"Statement":{"Effect":"Allow","Principal":"*",
     "Action":"s3:GetObject","Resource":"arn:aws:s3:::100/00"}}"#;
 /// No jump of a clock is long enough for this rule.
-const LIFECYCLE: &str = "<LifecycleConfiguration><Rule><ID>soak</ID><Status>Enabled</Status>\
+const LIFECYCLE: &str = "<LifecycleConfiguration><Rule><ID>soak</ID><Filter/><Status>Enabled</Status>\
     <Expiration><Days>36500</Days></Expiration></Rule></LifecycleConfiguration>";
 /// PUTs that a gateway must answer before and after the leading gateway ends.
 const PROGRESS_PUTS: u64 = 6;
