@@ -31,6 +31,7 @@ pub const LINE_BYTES_MAX: usize = 64 << 20;
 /// Error code if the mount cannot be unmounted because it is in use.
 pub const BUSY: &str = "BUSY";
 /// Error code if everything that can be pushed is pushed, but work of write-behind is stranded.
+#[doc(hidden)]
 pub const STRANDED: &str = "STRANDED";
 
 /// A request to a mount.

@@ -104,6 +104,7 @@ pub fn s3_responses(status: &str, count: u64) {
 }
 
 /// Counts what an S3 gateway has removed because of its age. Counting none exports the counter.
+#[doc(hidden)]
 pub fn s3_expired(kind: &str, count: u64) {
     S3_EXPIRED.with_label_values(&[kind]).inc_by(count);
 }
