@@ -15,6 +15,7 @@ use super::{ExtractProgress, Extraction};
 use crate::disks::DiskError;
 use qsfs_fs::filesystem::{DirectoryEntry, FileSystem, FsError, NAME_BYTES_MAX};
 use qsfs_fs::namespace::{Attributes, Ino};
+use qsfs_volume::internal::INCOMPLETE_SUFFIX;
 use serde::{Deserialize, Serialize};
 use std::ffi::OsStr;
 use std::ops::ControlFlow;
@@ -29,7 +30,6 @@ pub(super) const LINKS: u8 = b'l';
 pub(super) const WINDOW_BYTES: u64 = 4 << 20;
 /// The number of entries or extents that are read from the namespace at a time.
 const PAGE: usize = 1_024;
-const INCOMPLETE_SUFFIX: &str = ".qsfs-incomplete";
 
 /// A path in the target, as bytes because a name need not be text.
 #[derive(Debug, Clone, Serialize, Deserialize)]
