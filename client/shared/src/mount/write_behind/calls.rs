@@ -32,7 +32,9 @@ const MEMORY_BYTES_MAX: u64 = 64 << 20;
 const QUEUED_BYTES_MAX: u64 = 8 << 30;
 /// The rate that is assumed before one is measured: 2 Mbit/s, the slowest link that is supported.
 const SLOWEST_BYTES_PER_S: u64 = 250_000;
-/// A tree gets at most this many inode numbers at once, because those that it does not use are lost.
+/// The limits of the inode numbers that a tree gets when it has used up its own. Each reservation waits for the leader,
+/// and the numbers that the tree does not use are lost.
+const RESERVED_INODES_MIN: u32 = 2048;
 const RESERVED_INODES_MAX: u32 = 1 << 20;
 /// A shorter copy is made by reading and writing. For a longer one, the tree is given up, so that the
 /// leader can share the bytes.
@@ -260,7 +262,7 @@ impl SharedMount {
                 Err(Hindrance::NoInodes) => {
                     let inodes = u32::try_from(3 * reserved)
                         .unwrap_or(u32::MAX)
-                        .min(RESERVED_INODES_MAX);
+                        .clamp(RESERVED_INODES_MIN, RESERVED_INODES_MAX);
                     let call = Call::Reserve { root, inodes };
                     if self.call(TreeCall { call, follows: 0 }, None).await.is_ok() {
                         continue;
