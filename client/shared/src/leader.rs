@@ -27,6 +27,7 @@ use questions::Questions;
 use settlement::Settlement;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
+use std::sync::atomic::AtomicU32;
 use std::time::Duration;
 use tokio::sync::{Notify, mpsc, watch};
 use tokio_util::sync::CancellationToken;
@@ -84,6 +85,8 @@ struct MemberLink {
     /// The data that the mount has uploaded and not dropped yet, by the number of its request.
     staged: Mutex<HashMap<u64, StagedData>>,
     questions: Questions,
+    /// The inodes that the queue of the mount has created since the mount last asked to own a directory.
+    queued_inodes: AtomicU32,
     closed: CancellationToken,
 }
 

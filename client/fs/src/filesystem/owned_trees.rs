@@ -12,8 +12,9 @@ use std::collections::BTreeSet;
 const FIRST_INODES: u32 = 15;
 
 thread_local! {
-    /// The mount that is to own the inode that this thread creates. See [`super::sharing::CALL`].
-    static NEXT_OWNER: Cell<Option<MountId>> = const { Cell::new(None) };
+    /// The mount that is to own the inode that this thread creates, and the inode numbers that it gets beyond
+    /// [`FIRST_INODES`]. See [`super::sharing::CALL`].
+    static NEXT_OWNER: Cell<Option<(MountId, u32)>> = const { Cell::new(None) };
 }
 
 /// Returns the inodes that an action changes, or whose emptiness it relies on.
@@ -97,7 +98,7 @@ impl FileSystem {
             .also
             .extend(taken.into_iter().map(|root| Action::ReleaseTree { root }));
         // Only the leading mount can count towards a quota.
-        if let Some(mount) = NEXT_OWNER.take()
+        if let Some((mount, more_inodes)) = NEXT_OWNER.take()
             && let Action::Create {
                 parent, ino, mode, ..
             } = group.action
@@ -105,7 +106,11 @@ impl FileSystem {
             && plan.quota_in(parent)?.is_none()
         {
             let is_directory = mode & libc::S_IFMT == libc::S_IFDIR;
-            let inodes = if is_directory { FIRST_INODES } else { 0 };
+            let inodes = if is_directory {
+                FIRST_INODES + more_inodes
+            } else {
+                0
+            };
             group.also.push(Action::OwnTree {
                 root: ino,
                 mount,
@@ -129,7 +134,18 @@ impl FileSystem {
     /// Runs `create`, and makes this mount the owner of the new inode if that is possible.
     #[doc(hidden)]
     pub fn for_owner<T>(&self, mount: MountId, create: impl FnOnce() -> T) -> T {
-        NEXT_OWNER.set(Some(mount));
+        self.for_owner_with(mount, 0, create)
+    }
+
+    /// As [`Self::for_owner`], and a new directory reserves `more_inodes` numbers beyond the usual ones.
+    #[doc(hidden)]
+    pub fn for_owner_with<T>(
+        &self,
+        mount: MountId,
+        more_inodes: u32,
+        create: impl FnOnce() -> T,
+    ) -> T {
+        NEXT_OWNER.set(Some((mount, more_inodes)));
         let outcome = create();
         NEXT_OWNER.set(None);
         outcome

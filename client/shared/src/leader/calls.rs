@@ -114,7 +114,9 @@ impl Leader {
                 ref change,
                 uid,
                 gid,
-            } => filesystem.for_owner(mount, || run(change, uid, gid)),
+            } => filesystem.for_owner_with(mount, link.more_inodes_for(change), || {
+                run(change, uid, gid)
+            }),
             Call::Write(ref write) => self.write(link, write),
             Call::Reserve { root, inodes } => {
                 filesystem.reserve_inodes(OwnedTree { root, mount }, inodes, now)

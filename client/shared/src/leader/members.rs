@@ -130,6 +130,7 @@ impl Leader {
             outbox,
             staged: Mutex::default(),
             questions: Questions::new(),
+            queued_inodes: 0.into(),
             closed: self.stopped.child_token(),
         });
         let reclaims = keeps_locks && !SeededBug::ForgetsLocks.is_seeded();

@@ -3,11 +3,13 @@
 use super::calls::split;
 use super::{Leader, MemberLink};
 use crate::blocking;
+use crate::change::{Change, NewFile};
 use crate::protocol::{Answer, ExpiredOwner, QueuedOperations, ToMount, WriteData};
 use crate::seeded_bugs::SeededBug;
 use qsfs_fs::filesystem::FsError;
 use qsfs_fs::internal::OwnedTree;
 use qsfs_fs::namespace::{Action, ApplyError, Ino, MountId, Time};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 
@@ -15,6 +17,8 @@ use tokio::time::{Instant, timeout_at};
 const QUEUE_WAIT_MAX: Duration = Duration::from_secs(10);
 /// A recall that has waited this long is answered with the owner, and is then sent again.
 const RECALL_WAIT_MAX: Duration = Duration::from_secs(1);
+/// The most inode numbers that a new directory gets because its owner has been busy.
+const MORE_INODES_MAX: u32 = 4096;
 
 /// Returns the inode whose contents or attributes an action changes.
 const fn changed_file(action: &Action) -> Option<Ino> {
@@ -26,6 +30,30 @@ const fn changed_file(action: &Action) -> Option<Ino> {
         | Action::RemoveXattr { ino, .. }
         | Action::SetFlags { ino, .. } => Some(*ino),
         _ => None,
+    }
+}
+
+impl MemberLink {
+    /// Returns the further inode numbers that the tree of this change gets at once. A mount that has just filled one
+    /// directory will probably fill the next one too, and so need not wait for numbers. It can lose at most twice as
+    /// many numbers as it has used.
+    pub(super) fn more_inodes_for(&self, change: &Change) -> u32 {
+        let is_directory = matches!(
+            change,
+            Change::Create {
+                file: NewFile::Directory(_),
+                ..
+            }
+        );
+        match is_directory {
+            true => {
+                2 * self
+                    .queued_inodes
+                    .swap(0, Ordering::Relaxed)
+                    .min(MORE_INODES_MAX / 2)
+            }
+            false => 0,
+        }
     }
 }
 
@@ -118,6 +146,9 @@ impl Leader {
                     return Ok(Answer::Lost(Some(root)));
                 }
                 executed => executed?,
+            }
+            if matches!(operation.actions.first(), Some(Action::Create { .. })) {
+                link.queued_inodes.fetch_add(1, Ordering::Relaxed);
             }
         }
         self.trees_changed.notify_waiters();
