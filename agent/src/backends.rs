@@ -55,6 +55,11 @@ pub(crate) trait HealthProbe: Send + Sync + 'static {
     fn device(&self) -> DirectoryDevice {
         DirectoryDevice::default()
     }
+
+    /// The directory of the backend, if the agent hosts it.
+    fn path(&self) -> String {
+        String::new()
+    }
 }
 
 /// One backend of this agent.
@@ -128,6 +133,7 @@ impl OwnBackend {
             is_starting,
             disks: device.disks,
             unsafe_filesystem: device.unsafe_filesystem.unwrap_or_default(),
+            path: self.probe.path(),
         };
         set_gauges(&facts);
         facts

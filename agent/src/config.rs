@@ -173,6 +173,12 @@ pub(crate) struct AgentConfig {
     pub(crate) attached: Vec<AttachedConfig>,
 }
 
+/// Whether the agent with the data directory `data` hosts a backend in `dir`.
+pub fn has_backend(data: &Path, dir: &Path) -> bool {
+    let config = AgentDir::read(data).ok().flatten();
+    config.is_some_and(|config| config.backend.iter().any(|backend| backend.dir == dir))
+}
+
 const fn is_zero(number: &u32) -> bool {
     *number == 0
 }

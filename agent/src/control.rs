@@ -98,13 +98,7 @@ async fn receive<T: DeserializeOwned>(
 
 /// Asks the agent of a data directory for a change. Returns the plan as text; with `apply` it was carried out.
 pub async fn ask(data: &Path, change: AgentChange, apply: bool) -> Result<String, AgentError> {
-    let asking = async {
-        let dir = File::open(data)?;
-        let mut stream = UnixStream::connect(short_path(&dir)).await?;
-        send(&mut stream, &(change, apply)).await?;
-        receive::<ChangeAnswer>(&mut stream, ANSWER_DEADLINE).await
-    };
-    match asking.await {
+    match exchange(data, change, apply).await {
         Ok(ChangeAnswer::Plan(plan)) => Ok(plan),
         Ok(ChangeAnswer::Failure(reason)) => Err(AgentError::Change(reason)),
         Err(error) => Err(AgentError::Change(format!(
@@ -113,6 +107,20 @@ pub async fn ask(data: &Path, change: AgentChange, apply: bool) -> Result<String
             data.display()
         ))),
     }
+}
+
+/// Checks that the agent with this data directory runs and answers. It changes nothing.
+#[doc(hidden)]
+pub async fn ping(data: &Path) -> std::io::Result<()> {
+    let any_plan = AgentChange::SetDeleteDelay { delay_s: 0 };
+    exchange(data, any_plan, false).await.map(drop)
+}
+
+async fn exchange(data: &Path, change: AgentChange, apply: bool) -> std::io::Result<ChangeAnswer> {
+    let dir = File::open(data)?;
+    let mut stream = UnixStream::connect(short_path(&dir)).await?;
+    send(&mut stream, &(change, apply)).await?;
+    receive(&mut stream, ANSWER_DEADLINE).await
 }
 
 /// The agent's end of the socket. If it cannot be created, for example on a full disk, the agent works without it.

@@ -2,5 +2,6 @@
 
 pub use crate::backends::hosted::{BackendMarker, MARKER_FILE, PIECES_DIR, TAILS_DIR, is_vacant};
 pub use crate::backends::returning::is_free_backend;
+pub use crate::config::has_backend;
 pub use crate::join::{PendingJoin, begin_join};
 pub use crate::options::is_remote_address;

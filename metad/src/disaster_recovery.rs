@@ -83,7 +83,11 @@ pub async fn restore(options: RestoreOptions) -> Result<Restored, NodeError> {
         address: advertise.clone(),
         removed: false,
     };
-    let id = build_state(dir.path(), &options.backup, member)?;
+    let id = only_member(StateMachine::from_backup(
+        dir.path(),
+        &options.backup,
+        member,
+    )?)?;
     let node = NodeFile::new(
         facts.cluster,
         id,
@@ -136,7 +140,11 @@ pub async fn recover(options: RecoverOptions) -> Result<Recovery, NodeError> {
     }
     let facts = survivor.save(&saved)?;
     dir.set_aside(&node)?;
-    let id = build_state(dir.path(), &saved, |id| member_row(&node, id))?;
+    let id = only_member(StateMachine::from_survivor(
+        dir.path(),
+        &saved,
+        member_row(&node, node.id),
+    )?)?;
     let renewed = NodeFile { id, ..node.clone() };
     let identity = authority.issue(Role::Metad, &id.to_string())?;
     let tokens = start_cluster(
@@ -427,13 +435,8 @@ impl LiveMetads {
     }
 }
 
-/// Creates log and state from a backup. Returns the node's new id.
-fn build_state(
-    dir: &Path,
-    from: &Path,
-    member: impl FnOnce(MetadId) -> MemberRow,
-) -> Result<MetadId, NodeError> {
-    let machine = StateMachine::from_backup(dir, from, member)?;
+/// Closes the state of a cluster that starts again, and returns the new id of its node.
+fn only_member(machine: StateMachine) -> Result<MetadId, NodeError> {
     let members = machine.read(|state| state.members());
     let members = members.map_err(StateMachineError::from)?;
     let own = members.first().ok_or_else(|| failed("no member"))?;

@@ -2,3 +2,4 @@
 
 pub use crate::create::bootstrap_with;
 pub use crate::disaster_recovery::authority::{AuthorityReplacement, follow_authority};
+pub use crate::node::membership::takeovers::has_stood_down;

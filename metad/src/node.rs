@@ -41,6 +41,7 @@ use consensus::Consensus;
 use consensus::majority_clock::TOLERANCE_MS;
 use datadir::{DataDir, NodeFile};
 use membership::removal;
+use membership::takeovers::TakeoverWatch;
 use peers::inbound::Inbound;
 use peers::network::Network;
 use peers::node_info::NodeInfo;
@@ -256,8 +257,12 @@ impl NodeTasks {
             core.network.clocks.clone(),
         );
         let memory = Arc::new(LeaderMemory::default());
-        let leader_task =
-            planning::leader::run(consensus.clone(), Arc::clone(&memory), stop.clone());
+        let leader_task = planning::leader::run(
+            consensus.clone(),
+            Arc::clone(&memory),
+            (core.network.clone(), core.log.clone()),
+            stop.clone(),
+        );
         let network = core.network.clone();
         let staleness = Staleness::default();
         let staleness_task = staleness::run(
@@ -316,6 +321,13 @@ async fn serve(
 ) -> Result<(), NodeError> {
     let authority_key = authority.key_pem().clone();
     let searching_authority = CertificateAuthority::from_pem(authority.ca_pem(), &authority_key)?;
+    let takeovers = TakeoverWatch {
+        core,
+        dir,
+        node,
+        authority: CertificateAuthority::from_pem(authority.ca_pem(), &authority_key)?,
+    };
+    takeovers.check_at_start().await?;
     let stop = shutdown.child_token();
     let NodeTasks {
         consensus,
@@ -346,7 +358,7 @@ async fn serve(
     };
     tokio::spawn(stop.clone().run_until_cancelled_owned(search.run()));
     let reencoder = Reencoder {
-        consensus,
+        consensus: consensus.clone(),
         memory: Arc::clone(&memory),
     };
     tokio::spawn(stop.clone().run_until_cancelled_owned(reencoder.run()));
@@ -381,6 +393,7 @@ async fn serve(
     let ended = tokio::select! {
         served = serving => served.map_err(NodeError::from),
         stopped = wait_until_stopped(core) => Err(NodeError::Raft(stopped)),
+        error = takeovers.until_taken_over(&consensus, &leader_contact) => Err(error),
         () = removal::wait_until_removed(core, &leader_contact, node.id) => {
             Err(NodeError::Removed { name: node.name.clone() })
         }

@@ -11,6 +11,7 @@
 pub(crate) mod address_book;
 mod agent_session;
 mod connection;
+mod copy;
 mod request_ids;
 mod retention;
 mod retry;
@@ -101,6 +102,8 @@ pub struct MetadClient {
     state: Option<Arc<RetainedState>>,
     /// `None` if the connections do not use TLS.
     identity: Option<LiveIdentity>,
+    /// Set if reads may fall back to the copy at the second home ([`Self::reading_copies`]).
+    copy: Option<Arc<copy::CopyInUse>>,
 }
 
 /// Collects how fresh the answers to a client of [`MetadClient::observed`] were.
@@ -251,6 +254,7 @@ impl MetadClient {
             observed: None,
             state: None,
             identity: None,
+            copy: None,
         })
     }
 
@@ -686,6 +690,15 @@ impl MetadClient {
     /// Sends any query. This is public only for the test that classifies every call.
     #[doc(hidden)]
     pub async fn ask(&self, query: Query) -> Result<Answer, MetadError> {
+        match &self.copy {
+            Some(copy) if copy::may_answer(&query) => {
+                Box::pin(self.ask_nodes_or_copy(copy, query)).await
+            }
+            _ => self.ask_nodes(query).await,
+        }
+    }
+
+    async fn ask_nodes(&self, query: Query) -> Result<Answer, MetadError> {
         let shared = &*self.shared;
         let deadline = Instant::now() + shared.nodes.timing.read;
         let message = pb::AskRequest {

@@ -505,8 +505,8 @@ fn tidy_pem(text: &str) -> String {
 /// A new key and its certificate signing request. The key never leaves the process.
 #[derive(Clone)]
 pub struct KeyRequest {
-    key_pem: Secret,
-    csr_pem: String,
+    pub(crate) key_pem: Secret,
+    pub(crate) csr_pem: String,
 }
 
 impl fmt::Debug for KeyRequest {

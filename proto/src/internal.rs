@@ -8,6 +8,10 @@ pub use crate::addresses::{
     LearnedAddresses, METAD_VARIABLE, give_addresses, with_given_addresses,
 };
 pub use crate::clock_probe::{ClockFault, probe_clock};
+pub use crate::join::keys::with_saved_keys;
+pub use crate::join::preview::preview;
 pub use authority::AuthorityFacts;
-pub use qsfs_types::internal::{BackendClaim, StorageClaim, StorageKind, VolumeStorage};
+pub use qsfs_types::internal::{
+    BackendClaim, Homes, JoinPreview, PreviewRequest, StorageClaim, StorageKind, VolumeStorage,
+};
 pub use signatures::{Signatures, UnknownSignatures};

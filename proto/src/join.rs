@@ -3,23 +3,29 @@
 //! The private key is created here and is never sent. The token contains the hash of the CA certificate, with which the
 //! client verifies the server before it sends the secret of the token.
 
+pub(crate) mod keys;
+pub(crate) mod preview;
+
 use crate::activity::Activity;
 use crate::api::{JoinGrant, JoinRequest, MetadError, Role};
-use crate::channel::{connect_over, error_chain, versioned};
+use crate::channel::{VersionedChannel, connect_over, error_chain, versioned};
 use crate::dial::TlsDial;
-use crate::identity::{Identity, KeyRequest};
-use crate::internal::Signatures;
+use crate::identity::Identity;
 use crate::round_trip::{RoundTrip, until};
 use crate::server::CallError;
-use crate::tls::{ShownAuthorities, grpc_join_config};
+use crate::tls::grpc_join_config;
 use crate::token::JoinToken;
 use crate::wire::pb::join_client::JoinClient;
 use crate::wire::{Wire, error_of, pb};
+use keys::JoinKeys;
 use rand::Rng;
 use rustls::ClientConfig;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
+use tonic::{Code, Response, Status};
+
+type JoinStub = JoinClient<VersionedChannel>;
 
 /// Pause after each round over the endpoints.
 const ROUND_PAUSE: Duration = Duration::from_millis(250);
@@ -72,23 +78,20 @@ pub(crate) async fn join_within(
     }
     let (config, shown) = grpc_join_config(token.ca_hash())
         .map_err(|error| MetadError::Unreachable(error.to_string()))?;
-    let key = |signatures| {
-        KeyRequest::with(signatures).map_err(|error| MetadError::Invalid(error.to_string()))
+    let keys = JoinKeys::new(shown)?;
+    let call = |mut stub: JoinStub| {
+        let request = JoinRequest {
+            secret: token.secret(),
+            role: joiner.role,
+            csr_pem: keys.chosen().csr_pem().to_owned(),
+            name: joiner.name.clone(),
+            location: joiner.location.clone(),
+            address: joiner.address.clone(),
+        };
+        let request: pb::JoinRequest = request.to_wire();
+        async move { stub.join(request).await }
     };
-    let keys = JoinKeys {
-        shown,
-        ecdsa: key(Signatures::Ecdsa)?,
-        ml_dsa: key(Signatures::MlDsa)?,
-    };
-    let request = || JoinRequest {
-        secret: token.secret(),
-        role: joiner.role,
-        csr_pem: keys.chosen().csr_pem().to_owned(),
-        name: joiner.name.clone(),
-        location: joiner.location.clone(),
-        address: joiner.address.clone(),
-    };
-    let grant = join_any_endpoint(token, config, &request, deadlines).await?;
+    let grant: JoinGrant = call_any_endpoint(token, config, &call, deadlines).await?;
     let identity = keys
         .chosen()
         .clone()
@@ -108,22 +111,6 @@ pub(crate) async fn join_within(
     Ok((identity, grant))
 }
 
-/// A key of each kind, because only the first handshake shows which signatures the cluster has.
-struct JoinKeys {
-    shown: Arc<ShownAuthorities>,
-    ecdsa: KeyRequest,
-    ml_dsa: KeyRequest,
-}
-
-impl JoinKeys {
-    fn chosen(&self) -> &KeyRequest {
-        match self.shown.signatures().unwrap_or_default() {
-            Signatures::Ecdsa => &self.ecdsa,
-            Signatures::MlDsa => &self.ml_dsa,
-        }
-    }
-}
-
 /// Why an attempt failed.
 enum JoinAttemptError {
     /// A node refused.
@@ -132,12 +119,16 @@ enum JoinAttemptError {
     Lost { reason: String, sent: bool },
 }
 
-async fn join_any_endpoint(
+/// Repeats a call of the service `Join` at the endpoints of the token, until the leader answers.
+async fn call_any_endpoint<T: Wire<P>, P, F>(
     token: &JoinToken,
     config: Arc<ClientConfig>,
-    request: &(impl Fn() -> JoinRequest + Sync),
+    call: &(impl Fn(JoinStub) -> F + Sync),
     deadlines: JoinDeadlines,
-) -> Result<JoinGrant, MetadError> {
+) -> Result<T, MetadError>
+where
+    F: Future<Output = Result<Response<P>, Status>>,
+{
     let deadline = Instant::now() + deadlines.whole;
     let mut last = MetadError::Unreachable("the token names no endpoint".into());
     let mut uncertain: Option<String> = None;
@@ -161,8 +152,8 @@ async fn join_any_endpoint(
             break;
         };
         let limit = left.min(deadlines.attempt);
-        match join_at(&address, config.clone(), request, limit, &round_trip).await {
-            Ok(grant) => return Ok(grant),
+        match call_at(&address, config.clone(), call, limit, &round_trip).await {
+            Ok(answer) => return Ok(answer),
             Err(JoinAttemptError::Refused(CallError::NotLeader { leader })) => {
                 last = MetadError::NoQuorum(format!("{address} is not the leader"));
                 hinted = leader;
@@ -196,13 +187,16 @@ async fn join_any_endpoint(
     }))
 }
 
-async fn join_at(
+async fn call_at<T: Wire<P>, P, F>(
     address: &str,
     config: Arc<ClientConfig>,
-    request: &(impl Fn() -> JoinRequest + Sync),
+    call: &(impl Fn(JoinStub) -> F + Sync),
     limit: Duration,
     round_trip: &RoundTrip,
-) -> Result<JoinGrant, JoinAttemptError> {
+) -> Result<T, JoinAttemptError>
+where
+    F: Future<Output = Result<Response<P>, Status>>,
+{
     let began = Instant::now();
     // One allowance is for the connection, and one for the commits of the leader.
     let deadline = || began + limit + round_trip.allowance() * 2;
@@ -213,14 +207,18 @@ async fn join_at(
         .await
         .ok_or_else(|| lost(format!("no connection within {limit:?}"), false))?
         .map_err(|error| lost(error.to_string(), false))?;
-    let mut stub = JoinClient::new(versioned(channel));
-    let message: pb::JoinRequest = request().to_wire();
-    match until(deadline, stub.join(message)).await {
+    match until(deadline, call(JoinClient::new(versioned(channel)))).await {
         None => Err(lost(format!("no answer within {limit:?}"), true)),
-        Some(Ok(grant)) => JoinGrant::from_wire(grant.into_inner())
+        Some(Ok(answer)) => T::from_wire(answer.into_inner())
             .map_err(|error| lost(format!("invalid answer: {error}"), true)),
         Some(Err(status)) => Err(match error_of(&status) {
             Some(error) => JoinAttemptError::Refused(error),
+            None if status.code() == Code::Unimplemented => {
+                let text = format!(
+                    "the metadata node at {address} is too old for this command; upgrade it first"
+                );
+                JoinAttemptError::Refused(MetadError::Invalid(text).into())
+            }
             None => lost(error_chain(&status), true),
         }),
     }

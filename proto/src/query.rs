@@ -6,7 +6,7 @@ use crate::api::{
     PlacementAnswer, ProcessReport, RemovedVolumes, RetainedState, Retention, Secret, TokenInfo,
     Volume, VolumeTail,
 };
-use crate::internal::VolumeStorage;
+use crate::internal::{Homes, VolumeStorage};
 use crate::status::Status;
 use qsfs_zstor::id::{BackendId, DatafileId, MetadId, Stream, VolumeId, VolumeName};
 use qsfs_zstor::record::EncodingRecord;
@@ -100,6 +100,7 @@ pub enum Query {
     StorageLimits {
         volume: Option<VolumeId>,
     },
+    Homes,
 }
 
 impl Query {
@@ -143,6 +144,7 @@ impl Query {
             Self::IssueReadOnlyCertificate { .. } => "issue_read_only_certificate",
             Self::AccessRules { .. } => "access_rules",
             Self::StorageLimits { .. } => "storage_limits",
+            Self::Homes => "homes",
         }
     }
 }
@@ -181,4 +183,5 @@ pub enum Answer {
     Done,
     AccessRules(Vec<Secret>),
     StorageLimits(Vec<VolumeStorage>),
+    Homes(Homes),
 }

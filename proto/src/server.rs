@@ -13,7 +13,7 @@ mod limits;
 mod retention;
 mod watch;
 
-use crate::internal::VolumeStorage;
+use crate::internal::{Homes, JoinPreview, PreviewRequest, VolumeStorage};
 use accept::{AcceptedConnection, ConnectedPeer, authenticated, incoming};
 pub use authorization::may_access_volume;
 use grpc::{GrpcService, call_span, check_member, check_metad, check_version};
@@ -320,6 +320,18 @@ pub trait MetadService: Send + Sync + 'static {
     #[doc(hidden)]
     fn storage_limits(&self, _volume: Option<VolumeId>) -> Result<Vec<VolumeStorage>, CallError> {
         Err(MetadError::Invalid("this service has no storage limits".into()).into())
+    }
+
+    /// Reads the main location.
+    #[doc(hidden)]
+    fn homes(&self) -> Result<Homes, CallError> {
+        Ok(Homes::default())
+    }
+
+    /// Answers the holder of an unused token, without using the token.
+    #[doc(hidden)]
+    async fn preview(&self, _request: PreviewRequest) -> Result<JoinPreview, CallError> {
+        Err(MetadError::Invalid("this service has no preview of a join".into()).into())
     }
 
     /// Returns the time of day on which a majority of the nodes agrees, in ms since the epoch, if this node knows it.

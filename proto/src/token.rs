@@ -104,6 +104,16 @@ impl JoinToken {
         self.role
     }
 
+    /// The same token, for use in another role. metad accepts the token of a metadata node in every role.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn for_role(&self, role: Role) -> Self {
+        Self {
+            role,
+            ..self.clone()
+        }
+    }
+
     /// Cluster that the token is for.
     pub fn cluster(&self) -> ClusterId {
         self.cluster

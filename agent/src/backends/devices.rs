@@ -58,6 +58,10 @@ impl<P: HealthProbe> HealthProbe for DeviceProbe<P> {
     fn device(&self) -> DirectoryDevice {
         self.device.lock().clone()
     }
+
+    fn path(&self) -> String {
+        self.dir.display().to_string()
+    }
 }
 
 /// Returns the warning for a backend directory whose filesystem may lose what was synced.

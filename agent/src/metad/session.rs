@@ -11,7 +11,7 @@ use futures::future::join_all;
 use qsfs_proto::api::{AddressCheck, AgentOrder, AgentReport, BackendFacts, ClusterSettings};
 use qsfs_proto::backoff::Backoff;
 use qsfs_proto::clock;
-use qsfs_zstor::id::AgentId;
+use qsfs_zstor::id::{AgentId, BackendId};
 use rand::Rng;
 use std::sync::Arc;
 use std::time::Duration;
@@ -95,15 +95,17 @@ impl SessionTask {
         // A deletion was reported after the last heartbeat.
         let mut freed = false;
         let mut repetitions = Repetitions::default();
+        let mut told_paths = Vec::new();
         loop {
             let report = tokio::select! {
                 _ = ticks.tick() => {
                     freed = false;
-                    let facts = self.facts().await;
+                    let mut facts = self.facts().await;
                     let checks = self.checks();
                     if repetitions.is_spare(&facts, &checks) && self.may_skip_heartbeats() {
                         continue;
                     }
+                    leave_out_known_paths(&mut facts, &mut told_paths);
                     AgentReport::Heartbeat { facts, checks }
                 }
                 report = self.reports.recv() => match report {
@@ -203,6 +205,16 @@ impl Repetitions {
         self.count = if said == self.said { self.count + 1 } else { 0 };
         self.said = said;
         self.count > 0 && self.count.is_multiple_of(2)
+    }
+}
+
+/// Removes the paths that an earlier heartbeat of this session has told. The leader remembers them.
+fn leave_out_known_paths(facts: &mut [BackendFacts], told: &mut Vec<BackendId>) {
+    for facts in facts {
+        match told.contains(&facts.backend) {
+            true => facts.path.clear(),
+            false => told.push(facts.backend),
+        }
     }
 }
 

@@ -2,12 +2,18 @@
 //!
 //! - [`members`]: keeps Raft's voters equal to the members in the state; removes a member, transfers the leadership
 //! - `join`: turns a join token and a signing request into a certificate, for every role
+//! - `preview`: answers a machine that is about to join
+//! - `copies`: what the leader owes to the node of a second home, which does not vote
+//! - `takeovers`: lets a node detect that the other home has taken the cluster over
 //! - `names`: the names under which clients and metadata nodes are listed and fenced
 //! - `removal`: lets a node detect that it was removed
 //! - [`rejoin`]: replaces a node whose log or state is damaged by a new member in the same directory
 
+pub(crate) mod copies;
 pub(crate) mod join;
 pub mod members;
 pub(crate) mod names;
+pub(crate) mod preview;
 pub mod rejoin;
 pub(crate) mod removal;
+pub(crate) mod takeovers;

@@ -15,7 +15,7 @@ mod retention;
 pub mod watch;
 
 use super::consensus::Consensus;
-use super::membership::{join, members};
+use super::membership::{join, members, preview};
 use super::peers::network::Network;
 use super::peers::staleness::Staleness;
 use super::planning::agents;
@@ -37,7 +37,7 @@ use qsfs_proto::api::{
 use qsfs_proto::ca::CertificateAuthority;
 use qsfs_proto::client::PAGE_MAX;
 use qsfs_proto::identity::PeerIdentity;
-use qsfs_proto::internal::VolumeStorage;
+use qsfs_proto::internal::{Homes, JoinPreview, PreviewRequest, VolumeStorage};
 use qsfs_proto::server::{
     CallError, Consistency, Directory, MetadService, RecordPage, RequestId, RetentionService, Watch,
 };
@@ -175,6 +175,11 @@ impl MetadService for Service {
     async fn join(&self, request: JoinRequest) -> Result<JoinGrant, CallError> {
         self.consensus.barrier().await?;
         join::join(self, request).await
+    }
+
+    async fn preview(&self, request: PreviewRequest) -> Result<JoinPreview, CallError> {
+        self.consensus.barrier().await?;
+        preview::answer(self, request).await
     }
 
     async fn mutate(
@@ -458,6 +463,16 @@ impl MetadService for Service {
             ids.into_iter()
                 .filter_map(|id| state.volume_storage(id).transpose())
                 .collect()
+        })
+    }
+
+    fn homes(&self) -> Result<Homes, CallError> {
+        let own = MetadId(self.consensus.raft().metrics().borrow().id);
+        self.read(|state| {
+            Ok(Homes {
+                main: state.main_location()?,
+                is_copy: state.copies()?.iter().any(|copy| copy.id == own),
+            })
         })
     }
 

@@ -6,6 +6,7 @@ mod clocks;
 pub mod findings;
 mod forecast;
 mod kits;
+mod layout;
 mod margin;
 mod metads;
 mod outages;
@@ -40,11 +41,12 @@ use findings::{StatusInputs, VolumeInputs};
 pub(super) use forecast::UsageHistory;
 pub(crate) use kits::KitGapAges;
 use kits::{KitAccess, VolumeKit};
+use layout::Layout;
 use margin::FailureDomains;
 use qsfs_proto::api::Drills;
 use qsfs_proto::api::{Absence, RepairControls, Role};
 use qsfs_proto::api::{Backend, BackendFacts, Member, Volume};
-use qsfs_proto::api::{FollowerReport, OverdueSnapshot};
+use qsfs_proto::api::{ClientReport, FollowerReport};
 use qsfs_proto::clock;
 use qsfs_proto::identity::PeerIdentity;
 use qsfs_proto::server::may_access_volume;
@@ -90,6 +92,8 @@ struct StateView {
     tails: BTreeMap<BackendId, Vec<Volume>>,
     stranded: BTreeMap<qsfs_zstor::id::VolumeId, Vec<StrandedReport>>,
     members: Vec<MemberRow>,
+    /// The members that keep a copy at a second home.
+    copies: Vec<MemberRow>,
     others_joined: bool,
     retention: retention::RetentionView,
     rot: RotStatus,
@@ -202,6 +206,7 @@ fn state_view(state: &State<&Rows>, now_ms: u64) -> Result<StateView, KvError> {
         tails: state.tails_by_backend()?,
         stranded,
         members: state.members()?,
+        copies: state.copies()?,
         others_joined: state.others_joined()?,
         retention: retention::RetentionView::read(state, now_ms)?,
         rot: state.rot()?,
@@ -318,6 +323,7 @@ fn assemble(
     quorum: QuorumStatus,
 ) -> Status {
     let domains = FailureDomains::new(&state.backends, &view.facts, members, nodes);
+    let layout = Layout::new(members, &state.copies, &state.backends);
     let volumes: Vec<_> = state
         .volumes
         .iter()
@@ -327,6 +333,9 @@ fn assemble(
             let (left, limited_by) = domains.apply(inputs.status.loss_budget);
             inputs.status.may_still_fail = Some(left);
             inputs.status.limited_by = limited_by;
+            inputs.status.survives =
+                layout.survives(domains.of_files(inputs.status.loss_budget), left);
+            inputs.status.advice = layout.advice(volume, inputs.status.retention.is_some());
             inputs
         })
         .collect();
@@ -348,6 +357,7 @@ fn assemble(
         resilver: &resilver,
     };
     let mut found = findings::find(&inputs);
+    layout.accept_two_homes(&mut found);
     domains.find(&mut found);
     found.extend(view.findings.iter().cloned());
     clocks::explain_silence(&view.clock_faults, members, &state.backends, &mut found);
@@ -358,8 +368,8 @@ fn assemble(
     state.retention.find_in_cluster(&mut found);
     for (volume, ..) in &state.volumes {
         state.retention.find_in_volume(volume, &mut found);
-        if let Some(overdue) = overdue_snapshot(volume, view) {
-            found.push(findings::snapshot_overdue(volume, overdue));
+        if let Some(report) = present_report(volume, view) {
+            findings::check_snapshots(volume, report, &mut found);
         }
         let reports = state.stranded.get(&volume.id).into_iter().flatten();
         let mounts = view.shared_mounts.of(volume);
@@ -397,15 +407,11 @@ fn assemble(
     }
 }
 
-/// Returns the scheduled snapshot that the present writer of the volume has reported as overdue.
-fn overdue_snapshot<'a>(volume: &Volume, view: &'a LeaderView) -> Option<&'a OverdueSnapshot> {
+/// Returns the last report of the present writer of the volume.
+fn present_report<'a>(volume: &Volume, view: &'a LeaderView) -> Option<&'a ClientReport> {
     let writer = view.writers.get(&volume.id)?;
     let is_present = writer.epoch == volume.epoch && volume.lease.is_some();
-    writer
-        .report
-        .overdue_snapshot
-        .as_ref()
-        .filter(|_| is_present)
+    is_present.then_some(&writer.report)
 }
 
 fn volume_inputs(
@@ -477,6 +483,9 @@ fn volume_inputs(
             loss_budget: health.budget().unwrap_or(untouched),
             may_still_fail: None,
             limited_by: Vec::new(),
+            survives: String::new(),
+            advice: String::new(),
+            snapshot_bytes: said.snapshot_bytes,
         },
         push_interval_ms: volume.settings.push_interval_ms,
         push_blocked,
@@ -509,6 +518,7 @@ fn backend_status(
         },
         last_scrub: scrubbed.map(clock::format_rfc3339),
         tails: tails::names(tails.iter()),
+        path: facts.map(|facts| facts.path.clone()).unwrap_or_default(),
         ..BackendStatus::in_state(state)
     }
 }

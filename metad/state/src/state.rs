@@ -28,6 +28,7 @@ pub mod graces;
 mod key_proofs;
 pub mod kv;
 mod lease_holders;
+mod main_location;
 pub mod members;
 pub mod record_set;
 pub mod records;
@@ -518,6 +519,7 @@ fn mutate<K: Kv>(
         } => storage_limits::set(state, *volume, *limit_bytes),
         Mutation::ClaimStorage(claim) => storage_limits::claim(state, claim, now_ms),
         Mutation::ClaimBackend(claim) => custody::claim(state, claim, now_ms),
+        Mutation::SetMainLocation { location } => main_location::set(state, location),
         Mutation::AcquireLeaseWithProof { .. } => {
             Err(MetadError::Invalid("the proof of a key must not be logged".into()).into())
         }

@@ -222,6 +222,18 @@ impl StateMachine {
         })
     }
 
+    /// Works like [`Self::from_backup`], for the saved state of the node that has survived the others.
+    #[doc(hidden)]
+    pub fn from_survivor(
+        dir: &Path,
+        saved: &Path,
+        survivor: MemberRow,
+    ) -> Result<Self, StateMachineError> {
+        Self::restarted(dir, saved, |state, now_ms| {
+            state.take_over(now_ms / 1_000, os_random(), survivor)
+        })
+    }
+
     /// Works like [`Self::from_backup`], under a new certificate authority.
     #[doc(hidden)]
     pub fn with_new_authority(

@@ -127,6 +127,7 @@ impl GrpcService {
             Query::StorageLimits { volume } => {
                 Answer::StorageLimits(service.storage_limits(volume)?)
             }
+            Query::Homes => Answer::Homes(service.homes()?),
             Query::Backends => {
                 let mut backends = service.backends(peer).await?;
                 for backend in &mut backends {

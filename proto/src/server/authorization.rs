@@ -106,6 +106,7 @@ pub(super) fn permit_mutation(
         | Mutation::RenameVolume { .. }
         | Mutation::SetPolicy { .. }
         | Mutation::SetMemberAddress { .. }
+        | Mutation::SetMainLocation { .. }
         | Mutation::FenceClients { .. }
         | Mutation::ControlRepairs(_)
         | Mutation::RollBack { .. }
@@ -187,6 +188,7 @@ pub(super) fn permit_query(caller: &PeerIdentity, query: &Query) -> Result<(), M
         | Query::Processes
         | Query::WebTicket
         | Query::HasRetention
+        | Query::Homes
         // The certificate is for the caller itself. metad nodes have the CA key and do not need this.
         | Query::RenewCertificate(_) => Allowed::Members,
         Query::VolumeById(volume)

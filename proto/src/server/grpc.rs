@@ -161,6 +161,16 @@ impl pb::join_server::Join for GrpcService {
             .map_err(|error| status_of(&error))?;
         Ok(Response::new(grant.to_wire()))
     }
+
+    async fn preview(
+        &self,
+        request: Request<pb::PreviewRequest>,
+    ) -> Result<Response<pb::JoinPreview>, Status> {
+        let request = Wire::from_wire(request.into_inner()).map_err(invalid)?;
+        let preview = self.service.preview(request).await;
+        let preview = preview.map_err(|error| status_of(&error))?;
+        Ok(Response::new(preview.to_wire()))
+    }
 }
 
 fn peer_id(extensions: &tonic::Extensions) -> Result<MetadId, Status> {

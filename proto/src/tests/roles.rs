@@ -162,6 +162,7 @@ table!(mutations: Mutation;
     Mutation::UndeleteVolume { .. } => ADMIN,
         Mutation::UndeleteVolume { volume: own(), name: "v1".parse().unwrap() };
     Mutation::PurgeVolume { .. } => ADMIN, Mutation::PurgeVolume { volume: own() };
+    Mutation::SetMainLocation { .. } => ADMIN, Mutation::SetMainLocation { location: "ams".parse().unwrap() };
     Mutation::SetVolumeGrace { .. } => ADMIN, Mutation::SetVolumeGrace { grace_ms: 1 };
     Mutation::RenameVolume { .. } => ADMIN,
         Mutation::RenameVolume { volume: own(), name: "v2".parse().unwrap() };
@@ -263,6 +264,7 @@ table!(queries: Query;
     };
     Query::Audit { .. } => ADMIN, Query::Audit { after: 0, since_ms: 0 };
     Query::LeaseHolder(_) => AGENTS, Query::LeaseHolder(own());
+    Query::Homes => MEMBERS, Query::Homes;
     Query::HasRetention => MEMBERS, Query::HasRetention;
     Query::AccessRules { .. } => VOLUME, Query::AccessRules { volume: own(), names: Vec::new() };
     Query::StorageLimits { .. } => DATA, Query::StorageLimits { volume: Some(own()) };

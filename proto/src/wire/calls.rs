@@ -5,6 +5,7 @@ use super::{Wire, WireError, pb, required, wire_oneof, wire_struct};
 use crate::api::{
     AgentOrder, AgentReport, Applied, JoinGrant, JoinRequest, MetadError, Mutation, RebuildJob,
 };
+use crate::internal::{Homes, JoinPreview, PreviewRequest};
 use crate::query::{Answer, Query};
 use crate::server::RequestId;
 use crate::watch::{Change, WatchRequest};
@@ -31,6 +32,13 @@ wire_struct!(JoinGrant {
     metad_id,
     ca_key_pem
 });
+wire_struct!(PreviewRequest { secret, addresses });
+wire_struct!(JoinPreview {
+    time_ms,
+    locations,
+    problems
+});
+wire_struct!(Homes { main, is_copy });
 wire_struct!(RebuildJob { record, shard, to } check check_job);
 
 fn check_job(job: &RebuildJob) -> Result<(), WireError> {
@@ -99,6 +107,7 @@ wire_oneof!(Mutation in mutation;
         RequireKeyProof = RequireKeyProof { volume, required },
         SetAccessRule = SetAccessRule { volume, name, value },
         SetStorageLimit = SetStorageLimit { volume, limit_bytes },
+        SetMainLocation = SetMainLocation { location },
     }
     values { SetSettings, ControlRepairs, ClaimStorage, ClaimBackend }
     units {}
@@ -133,7 +142,7 @@ wire_oneof!(Query in query;
     }
     units {
         Volumes, Backends, BackendFacts, Agents, Status, Members, Settings, Tokens, CertificateLife,
-        RemovedVolumes, Processes, Clients, WebTicket, HasRetention,
+        RemovedVolumes, Processes, Clients, WebTicket, HasRetention, Homes,
     }
 );
 
@@ -143,7 +152,7 @@ wire_oneof!(Answer in answer;
         Volume, Volumes, Records, Backends, BackendFacts, Agents, BackendShards, Placement, Status,
         Members, Settings, Tokens, Certificate, CertificateLife, RemovedVolumes, FencedClients,
         Processes, Clients, WebTicket, Tail, Retention, History, Audit, LeaseHolder, HasRetention,
-        Skipped, AccessRules, StorageLimits,
+        Skipped, AccessRules, StorageLimits, Homes,
     }
     units { Done }
 );

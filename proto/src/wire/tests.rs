@@ -309,7 +309,9 @@ arb_struct!(ClientReport {
     disk_full,
     tail,
     upload,
-    overdue_snapshot
+    overdue_snapshot,
+    snapshot_bytes,
+    is_nearly_full
 });
 arb_struct!(OverdueSnapshot { late_s, problem });
 arb_enum!(FsyncMode: |_| Self::Local, |_| Self::Remote, |r| Self::Degrade(Arb::arb(r)));
@@ -407,6 +409,7 @@ arb_struct!(BackendFacts {
     is_starting,
     disks,
     unsafe_filesystem,
+    path,
 });
 arb_struct!(AddressCheck {
     agent,
@@ -581,6 +584,9 @@ arb_struct!(VolumeStatus {
     loss_budget,
     may_still_fail,
     limited_by,
+    survives,
+    advice,
+    snapshot_bytes,
 });
 arb_struct!(ResilverStatus {
     pending_shards,
@@ -617,6 +623,7 @@ arb_struct!(RotStatus {
     repaired
 });
 arb_struct!(BackendStatus {
+    path,
     free_bytes,
     id,
     location,
@@ -734,6 +741,7 @@ arb_enum!(Mutation:
     },
     |r| Self::RequireKeyProof { volume: Arb::arb(r), required: Arb::arb(r) },
     |r| Self::SetAccessRule { volume: Arb::arb(r), name: Arb::arb(r), value: Arb::arb(r) },
+    |r| Self::SetMainLocation { location: Arb::arb(r) },
     |r| Self::SetStorageLimit { volume: Arb::arb(r), limit_bytes: Arb::arb(r) },
     |r| Self::ClaimStorage(Arb::arb(r)),
     |r| Self::ClaimBackend(Arb::arb(r)),
@@ -789,6 +797,7 @@ arb_enum!(Query:
     |r| Self::Audit { after: Arb::arb(r), since_ms: Arb::arb(r) },
     |r| Self::LeaseHolder(Arb::arb(r)),
     |_| Self::HasRetention,
+    |_| Self::Homes,
     |r| Self::AccessRules { volume: Arb::arb(r), names: Arb::arb(r) },
     |r| Self::StorageLimits { volume: Arb::arb(r) },
     |r| Self::ReleasedRecord { volume: Arb::arb(r), datafile: Arb::arb(r) },
@@ -819,6 +828,7 @@ arb_enum!(Answer:
     |r| Self::Audit(Arb::arb(r)),
     |r| Self::LeaseHolder(Arb::arb(r)),
     |r| Self::HasRetention(Arb::arb(r)),
+    |r| Self::Homes(crate::internal::Homes { main: Arb::arb(r), is_copy: Arb::arb(r) }),
     |r| Self::AccessRules(Arb::arb(r)),
     |r| Self::StorageLimits(Arb::arb(r)),
     |r| Self::Skipped(Arb::arb(r)),

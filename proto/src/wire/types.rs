@@ -188,7 +188,9 @@ wire_struct!(ClientReport {
     disk_full,
     tail,
     upload,
-    overdue_snapshot
+    overdue_snapshot,
+    snapshot_bytes,
+    is_nearly_full
 });
 wire_struct!(OverdueSnapshot { late_s, problem });
 super::wire_oneof!(FsyncMode in fsync_mode; fields {} values { Degrade } units { Local, Remote });
@@ -286,6 +288,7 @@ wire_struct!(BackendFacts {
     is_starting,
     disks,
     unsafe_filesystem,
+    path,
 });
 wire_struct!(AddressCheck {
     agent,
@@ -477,6 +480,9 @@ wire_struct!(VolumeStatus {
     loss_budget,
     may_still_fail,
     limited_by,
+    survives,
+    advice,
+    snapshot_bytes,
     to_reencode,
     retention,
 });
@@ -534,6 +540,7 @@ wire_struct!(RotStatus {
     repaired
 });
 wire_struct!(BackendStatus {
+    path,
     id,
     location,
     node,

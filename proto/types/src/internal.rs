@@ -1,7 +1,7 @@
 //! What the other crates of QSFS need from this one. It is not offered to other programs, and may change at any time.
 
 use crate::api::{BackendAddress, Secret};
-use qsfs_zstor::id::{AgentId, BackendId, VolumeId};
+use qsfs_zstor::id::{AgentId, BackendId, LocationName, VolumeId};
 use serde::{Deserialize, Serialize};
 
 /// The storage limit of a volume, and how much of it is used. All bytes are those on the backends, with parity.
@@ -65,4 +65,33 @@ pub struct BackendClaim {
     pub takes_over: bool,
     /// The name of the agent's certificate. metad fills it in.
     pub holder: String,
+}
+
+/// What a metadata node knows about the main location, which the manual calls the main home.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Homes {
+    /// The main location, if the cluster has one.
+    pub main: Option<LocationName>,
+    /// Whether the answering node only keeps a copy, because the nodes of the main location alone vote.
+    pub is_copy: bool,
+}
+
+/// The question of a machine that is about to join.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct PreviewRequest {
+    /// The secret of an unused token.
+    pub secret: Secret,
+    /// Addresses at which the machine listens now. The leader tries to connect to them.
+    pub addresses: Vec<String>,
+}
+
+/// What the leader tells a machine that is about to join.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct JoinPreview {
+    /// The time of the cluster in ms since the epoch.
+    pub time_ms: u64,
+    /// The locations that have a metadata node.
+    pub locations: Vec<String>,
+    /// For each address of the request, why the leader could not connect to it. The text is empty if it could.
+    pub problems: Vec<String>,
 }

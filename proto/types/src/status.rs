@@ -151,6 +151,15 @@ pub struct VolumeStatus {
     /// A sentence for each reason why less may fail than `loss_budget` says.
     #[serde(default)]
     pub limited_by: Vec<String>,
+    /// Sentences that say which loss the files survive, and what keeps working then. It is empty from an older metad.
+    #[serde(default)]
+    pub survives: String,
+    /// A sentence with the command for a safer or cheaper policy; empty if the backends allow none.
+    #[serde(default)]
+    pub advice: String,
+    /// Bytes that only snapshots refer to, as last reported by the writer.
+    #[serde(default)]
+    pub snapshot_bytes: u64,
     /// Number of datafiles that still have the geometry of a former policy.
     #[serde(default)]
     pub to_reencode: u64,
@@ -284,6 +293,9 @@ pub struct BackendStatus {
     /// Names of the volumes that have a part of their tail on the backend.
     #[serde(default)]
     pub tails: Vec<String>,
+    /// The directory of the backend on its machine; empty if its agent has not reported it to this leader.
+    #[serde(default)]
+    pub path: String,
 }
 
 impl BackendStatus {

@@ -55,6 +55,14 @@ pub fn complete(
     DaemonAddresses { listen, advertise }
 }
 
+/// The addresses at which other machines might reach this one.
+#[doc(hidden)]
+pub fn own_addresses() -> Vec<IpAddr> {
+    let ipv4 = ipv4_addresses().into_iter().map(IpAddr::from);
+    ipv4.chain(lasting_ipv6_addresses().into_iter().map(IpAddr::from))
+        .collect()
+}
+
 /// The address for listening on all interfaces, with IPv6 if this machine has it.
 pub fn all_interfaces() -> IpAddr {
     match lasting_ipv6_addresses().is_empty() {

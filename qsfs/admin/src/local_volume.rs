@@ -84,7 +84,9 @@ pub async fn check_volume(options: &VolumeOptions) -> anyhow::Result<()> {
         // itself.
         return Ok(());
     }
-    let client = context.client(ClientId::random(&mut os_rng()))?;
+    let client = context
+        .client(ClientId::random(&mut os_rng()))?
+        .reading_copies();
     match client.volume(&options.volume).await {
         Err(error @ MetadError::NoSuchVolume(_)) => Err(error.into()),
         // The mount itself reports other errors better.

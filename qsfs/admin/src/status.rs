@@ -2,7 +2,7 @@
 
 use crate::{ClusterConnection, message, units};
 use qsfs_proto::api::{Freshness, Member, MetadError};
-use qsfs_proto::internal::{ClockFault, probe_clock};
+use qsfs_proto::internal::{ClockFault, Homes, probe_clock};
 use qsfs_proto::status::{
     Finding, FindingKind, QuorumStatus, ResilverStatus, RotStatus, SCHEMA_VERSION, Status,
     StatusVerdict, VolumeStatus,
@@ -54,6 +54,16 @@ pub async fn fetch(connection: &ClusterConnection) -> anyhow::Result<StatusAnswe
             finding.text,
             "; start the nodes that do not answer (`qsfs metad serve`): {}",
             stopped.join(", ")
+        );
+    }
+    if let Ok(Homes {
+        main: Some(main),
+        is_copy: true,
+    }) = connection.client().stale().homes().await
+    {
+        let _ = write!(
+            finding.text,
+            ". Read-only mounts keep working. If the main home {main} stays off, run `qsfs takeover` at the other home"
         );
     }
     // Without a quorum there is no leader, even if this node still remembers one.

@@ -23,6 +23,7 @@ mod capacity;
 mod choose;
 mod geometry;
 mod moves;
+mod roomiest;
 mod tree;
 
 use crate::id::{BackendId, LocationName, NodeName};
@@ -36,6 +37,8 @@ pub use geometry::{
     smallest_policy,
 };
 pub use moves::{Moves, moves};
+#[doc(hidden)]
+pub use roomiest::{room, roomiest_policy};
 
 #[doc(hidden)]
 pub use crate::compat::placement::*;

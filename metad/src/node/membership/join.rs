@@ -114,6 +114,8 @@ pub(crate) async fn join(service: &Service, request: JoinRequest) -> Result<Join
 /// Hash of everything that determines the certificate. A consumed token is valid for this hash only.
 fn binding(request: &JoinRequest) -> [u8; 32] {
     let mut hasher = blake3::Hasher::new();
+    // The token of a metadata node serves any role, but only one.
+    hasher.update(request.role.to_string().as_bytes());
     for part in [
         &request.csr_pem,
         &request.name,
@@ -209,11 +211,15 @@ async fn consume(
     name: &str,
     how: &str,
 ) -> Result<(), CallError> {
-    let command = Command::ConsumeToken {
-        hash: secret_hash(&request.secret),
-        role: request.role,
-        csr: binding(request),
+    let hash = secret_hash(&request.secret);
+    // `qsfs join` decides what a machine becomes. A metadata node could issue itself any certificate, so its token is
+    // good for the other roles too.
+    let role = match service.read(|state| state.token_role(&hash))? {
+        Some(Role::Metad) => Role::Metad,
+        _ => request.role,
     };
+    let csr = binding(request);
+    let command = Command::ConsumeToken { hash, role, csr };
     propose(service, request, (name, how), command).await?;
     Ok(())
 }
@@ -257,6 +263,10 @@ mod tests {
             address: String::new(),
         };
         let others = [
+            JoinRequest {
+                role: Role::Client,
+                ..request.clone()
+            },
             JoinRequest {
                 name: "n2".into(),
                 ..request.clone()

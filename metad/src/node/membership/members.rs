@@ -1,5 +1,5 @@
 //! Keeps Raft's membership equal to the members in the state: a new member becomes a learner, and a voter once it has
-//! caught up.
+//! caught up. The members that only keep a copy for a second home stay learners.
 
 use crate::log::storage::LogStore;
 use crate::node::consensus::Consensus;
@@ -15,7 +15,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// A learner that lacks at most this many entries becomes a voter.
-const CAUGHT_UP_ENTRIES: u64 = 100;
+pub(super) const CAUGHT_UP_ENTRIES: u64 = 100;
 
 /// A peer that replied within this time counts as healthy. The time is longer on a slow link.
 pub const HEALTHY_WITHIN: Duration = Duration::from_secs(3);
@@ -42,14 +42,21 @@ fn member_rows(consensus: &Consensus) -> Result<Vec<MemberRow>, CallError> {
     rows.map_err(|error| MetadError::Unreachable(error.to_string()).into())
 }
 
-/// Takes one step towards the state in which exactly the members in the state are voters. Returns whether more steps
-/// are needed.
-pub(crate) async fn reconcile(consensus: &Consensus) -> bool {
+/// Takes one step towards the state in which exactly the members in the state are voters, except those that keep a
+/// copy. Returns whether more steps are needed.
+pub(crate) async fn reconcile(consensus: &Consensus, peers: (&Network, &LogStore)) -> bool {
     let Ok(rows) = member_rows(consensus) else {
         return false;
     };
     let raft = consensus.raft();
-    if let Some(change) = next_step(raft, &rows) {
+    let copies = super::copies::ids(consensus);
+    let wanted = rows
+        .iter()
+        .map(|row| row.id)
+        .filter(|id| !copies.contains(id));
+    let wanted: BTreeSet<u64> = wanted.map(|id| id.0).collect();
+    let main_location = consensus.machine().read(|state| state.main_location());
+    if let Some(change) = next_step(raft, &rows, &wanted, matches!(main_location, Ok(Some(_)))) {
         tracing::info!(?change, "changing the membership");
         let changed =
             tokio::time::timeout(CHANGE_DEADLINE, raft.change_membership(change, true)).await;
@@ -58,6 +65,10 @@ pub(crate) async fn reconcile(consensus: &Consensus) -> bool {
             Ok(Err(error)) => tracing::warn!(%error, "the membership did not change"),
             Err(_) => tracing::warn!("the membership change is taking long"),
         }
+    } else if let Some(to) = successor(&list(raft, peers.0, &rows), &wanted)
+        && let Err(error) = transfer(consensus, peers, to).await
+    {
+        tracing::warn!(?error, "the main home has not taken the leadership yet");
     }
     let metrics = raft.metrics();
     let metrics = metrics.borrow();
@@ -66,11 +77,25 @@ pub(crate) async fn reconcile(consensus: &Consensus) -> bool {
     let named: BTreeSet<u64> = rows.iter().map(|row| row.id.0).collect();
     // During a change, Raft lists the old and the new voters together, so the change may look complete already.
     membership.get_joint_config().len() > 1
-        || voters != named
+        || voters != wanted
         || membership.nodes().any(|(id, _)| !named.contains(id))
 }
 
-fn next_step(raft: &Raft, rows: &[MemberRow]) -> Option<ChangeMembers<u64, BasicNode>> {
+/// Returns the node that must lead instead of a leader that is no longer wanted as a voter.
+fn successor(members: &[Member], wanted: &BTreeSet<u64>) -> Option<MetadId> {
+    let leader = members.iter().find(|member| member.leader)?;
+    let can_lead =
+        |member: &&Member| member.voter && member.healthy && wanted.contains(&member.id.0);
+    let next = members.iter().find(can_lead)?;
+    (!wanted.contains(&leader.id.0)).then_some(next.id)
+}
+
+fn next_step(
+    raft: &Raft,
+    rows: &[MemberRow],
+    wanted: &BTreeSet<u64>,
+    has_main_location: bool,
+) -> Option<ChangeMembers<u64, BasicNode>> {
     let metrics = raft.metrics();
     let metrics = metrics.borrow();
     let membership = metrics.membership_config.membership();
@@ -104,14 +129,23 @@ fn next_step(raft: &Raft, rows: &[MemberRow]) -> Option<ChangeMembers<u64, Basic
             return Some(ChangeMembers::RemoveNodes(BTreeSet::from([*gone])));
         }
     }
+    if wanted.is_subset(&voters) {
+        // A leader does not take its own vote away. It first hands the leadership over.
+        let surplus: BTreeSet<u64> = voters.difference(wanted).copied().collect();
+        let may_demote = !surplus.is_empty() && wanted.contains(&metrics.id);
+        return may_demote.then_some(ChangeMembers::RemoveVoters(surplus));
+    }
     let replication = metrics.replication.as_ref()?;
     let last = metrics.last_log_index.unwrap_or(0);
-    let ready = rows.iter().find(|row| {
-        let matched = replication.get(&row.id.0).copied().flatten();
-        !voters.contains(&row.id.0)
-            && matched.is_some_and(|id| id.index + CAUGHT_UP_ENTRIES >= last)
-    })?;
-    Some(ChangeMembers::AddVoterIds(BTreeSet::from([ready.id.0])))
+    let ready = wanted.difference(&voters).copied().filter(|id| {
+        let matched = replication.get(id).copied().flatten();
+        matched.is_some_and(|id| id.index + CAUGHT_UP_ENTRIES >= last)
+    });
+    let ready: BTreeSet<u64> = ready.collect();
+    // Two voters are worse than one. A main home that votes alone waits until both other locations are ready.
+    let would_be_two =
+        has_main_location && voters.len() == 1 && ready.len() == 1 && wanted.len() > 2;
+    (!ready.is_empty() && !would_be_two).then_some(ChangeMembers::AddVoterIds(ready))
 }
 
 /// The members as shown by the status.

@@ -295,6 +295,7 @@ pub(crate) fn backend_facts(term: &LeaderTerm, now_ms: u64) -> Vec<BackendFacts>
         },
         // Only the status needs these names, and mounts ask often.
         disks: Vec::new(),
+        path: String::new(),
         ..facts.clone()
     })
     .collect()

@@ -5,11 +5,14 @@ use super::agents;
 use super::leader_memory::{LeaderMemory, LeaderTerm};
 use super::time_watch::{self, TimeError};
 use crate::environment::run_blocking;
+use crate::log::storage::LogStore;
 use crate::node::consensus::Consensus;
-use crate::node::membership::members;
+use crate::node::membership::{copies, members};
+use crate::node::peers::network::Network;
 use crate::placement::stored_shard_bytes;
 use crate::plan::deleting_bytes::{DeletingBytes, TombstoneScan};
 use crate::plan::facts::{RunningDeletion, RunningJob};
+use crate::plan::free_space::is_short;
 use crate::plan::index::Index;
 use crate::plan::{Decision, Limits};
 use crate::state::ChangedKeys;
@@ -41,7 +44,12 @@ const BARRIER_RETRY: Duration = Duration::from_millis(50);
 const IDLE: Duration = Duration::from_secs(60);
 
 /// Waits for the leadership and plans while this node has it, until `stop`.
-pub(crate) async fn run(consensus: Consensus, memory: Arc<LeaderMemory>, stop: CancellationToken) {
+pub(crate) async fn run(
+    consensus: Consensus,
+    memory: Arc<LeaderMemory>,
+    (network, log): (Network, LogStore),
+    stop: CancellationToken,
+) {
     // These metrics change with elections and members only; `metrics` changes with every message.
     let mut server = consensus.raft().server_metrics();
     loop {
@@ -81,7 +89,7 @@ pub(crate) async fn run(consensus: Consensus, memory: Arc<LeaderMemory>, stop: C
             }
         }
         let time_error = tokio::select! {
-            () = lead(&consensus, &memory, term, &stop) => None,
+            () = lead(&consensus, &memory, (&network, &log), term, &stop) => None,
             () = super::retention::run(&consensus) => None,
             error = time_watch::until_wrong(&consensus, was_certain) => Some(error),
         };
@@ -168,6 +176,7 @@ async fn update_index(
 async fn lead(
     consensus: &Consensus,
     memory: &Arc<LeaderMemory>,
+    (network, log): (&Network, &LogStore),
     term: u64,
     stop: &CancellationToken,
 ) {
@@ -175,14 +184,14 @@ async fn lead(
     let mut replication = consensus.raft().data_metrics();
     let mut applied = consensus.machine().applied_index();
     loop {
-        let wake_at_ms = match plan_once(consensus, memory).await {
+        let wake_at_ms = match plan_once(consensus, memory, network).await {
             Ok(wake_at_ms) => wake_at_ms,
             Err(error) => {
                 tracing::error!(%error, "planning failed");
                 None
             }
         };
-        let joining = members::reconcile(consensus).await;
+        let joining = members::reconcile(consensus, (network, log)).await;
         let wait = wake_at_ms.map_or(IDLE, |at_ms| {
             Duration::from_millis(at_ms.saturating_sub(consensus.now_ms())).min(IDLE)
         });
@@ -208,6 +217,7 @@ async fn lead(
 async fn plan_once(
     consensus: &Consensus,
     memory: &Arc<LeaderMemory>,
+    network: &Network,
 ) -> Result<Option<u64>, StateMachineError> {
     let now_ms = consensus.now_ms();
     let touched = consensus.machine().take_changed_keys();
@@ -243,9 +253,13 @@ async fn plan_once(
         wake_at_ms = Some(now_ms);
     }
     let mut proposals = Vec::from_iter(enable_repair_controls(consensus)?);
+    let holds_deletions = copies::is_any_silent(consensus, network);
     memory.with_term(|term| {
         term.plan = planned;
-        let decisions = std::mem::take(&mut term.plan.decisions);
+        let mut decisions = std::mem::take(&mut term.plan.decisions);
+        if holds_deletions {
+            decisions.retain_mut(|decision| keep_urgent_deletions(term, decision));
+        }
         for decision in decisions {
             if let Some(command) = execute(term, decision, now_ms) {
                 proposals.push(command);
@@ -264,6 +278,22 @@ async fn plan_once(
         }
     }
     Ok(wake_at_ms)
+}
+
+/// Removes the new deletions from a decision, except on backends that are short of space. Returns whether anything is
+/// left to do.
+fn keep_urgent_deletions(term: &LeaderTerm, decision: &mut Decision) -> bool {
+    let Decision::OrderDeletes(places) = decision else {
+        return true;
+    };
+    places.retain(|place| {
+        let backend = term.index.sites().backend(place.backend);
+        let facts = term.facts.backends.get(&place.backend);
+        backend
+            .zip(facts)
+            .is_some_and(|(backend, facts)| is_short(backend, facts))
+    });
+    !places.is_empty()
 }
 
 /// Returns the command that enables repair controls, if it is still needed. The command proves in the log that all

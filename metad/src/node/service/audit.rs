@@ -191,6 +191,9 @@ fn describe<K: Kv>(
         Mutation::ControlRepairs(change) => repair_change(change).map_or(Ok(None), |text| {
             of(Setting, CLUSTER, text.trim_end().into())
         }),
+        Mutation::SetMainLocation { location } => {
+            of(Setting, CLUSTER, format!("made {location} the main home"))
+        }
         Mutation::SetMemberAddress { member, address } => of(
             Setting,
             &format!("metad {member}"),

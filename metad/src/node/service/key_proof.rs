@@ -88,6 +88,7 @@ fn lease_use<'a>(
         | Mutation::SetCertificateLife { .. }
         | Mutation::SetVolumeGrace { .. }
         | Mutation::SetMemberAddress { .. }
+        | Mutation::SetMainLocation { .. }
         | Mutation::CreateToken { .. }
         | Mutation::CreateVolumeToken { .. }
         | Mutation::RevokeToken { .. }

@@ -1,6 +1,7 @@
 //! Mutations: what is checked outside the state before a proposal, and the tracing span around it.
 
 use super::{Service, leases};
+use crate::node::membership::copies;
 use crate::node::planning::leader_memory::{LeaderTerm, WriterReport};
 use crate::placement;
 use crate::state::command::Reply;
@@ -166,6 +167,7 @@ fn describe(mutation: &Mutation) -> (&'static str, Ids<'_>) {
         Mutation::RotateKey { volume, epoch, .. } => ("rotate_key", of_writer(volume, epoch)),
         Mutation::GiveUpBackend { backend, .. } => ("give_up_backend", of_backend(backend)),
         Mutation::SetMemberAddress { .. } => ("set_member_address", Ids::default()),
+        Mutation::SetMainLocation { .. } => ("set_main_location", Ids::default()),
         Mutation::FenceClients { .. } => ("fence_clients", Ids::default()),
         Mutation::ControlRepairs(_) => ("control_repairs", Ids::default()),
         Mutation::SetRetention { volume, .. } => ("set_retention", of_volume(volume)),
@@ -236,6 +238,10 @@ impl Service {
         self.check_lease(&mutation, &id).await?;
         let asked = Instant::now();
         let extended = leases::lease_extended_by(&mutation);
+        let must_be_copied = matches!(
+            mutation,
+            Mutation::CommitDatafiles { .. } | Mutation::SetTailLog { .. }
+        );
         let command = self.protect(caller, mutation).await?;
         self.consensus.wait_for_level(&command).await;
         let command = self.audited(name, command).await?;
@@ -255,6 +261,9 @@ impl Service {
                 }
                 if let Applied::Epoch(epoch) = &applied {
                     tracing::info!(%epoch, "lease granted");
+                }
+                if must_be_copied {
+                    copies::wait_until_copied(&self.consensus, &self.network).await;
                 }
                 Ok(applied)
             }

@@ -30,6 +30,7 @@ fn danger<K: Kv>(state: &State<K>, mutation: &Mutation) -> Result<Option<&'stati
     let (is_dangerous, what) = match mutation {
         Mutation::CreateToken { role, .. } => (*role != Role::Client, "create a token for a node"),
         Mutation::SetMemberAddress { .. } => (true, "change the address of a metadata node"),
+        Mutation::SetMainLocation { .. } => (true, "change the main home"),
         Mutation::RegisterAgent { .. }
         | Mutation::RegisterBackend { .. }
         | Mutation::ClaimBackend(_)

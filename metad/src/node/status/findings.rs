@@ -5,7 +5,9 @@ use super::unreachable::{self, UnreachableAgent};
 use super::{metads, outages};
 use crate::node::peers::node_info::NodeInfo;
 use crate::state::backends::BackendLoad;
-use qsfs_proto::api::{Backend, BackendFacts, Intent, Member, OverdueSnapshot, Volume};
+use qsfs_proto::api::{
+    Backend, BackendFacts, ClientReport, Intent, Member, OverdueSnapshot, Volume,
+};
 use qsfs_proto::status::{Finding, FindingKind, ResilverStatus, StatusVerdict, VolumeStatus};
 use qsfs_proto::units;
 use qsfs_zstor::id::BackendId;
@@ -123,8 +125,32 @@ pub fn find(inputs: &StatusInputs<'_>) -> Vec<Finding> {
     found
 }
 
+/// Adds the findings about snapshots that follow from the report of the writer.
+pub(super) fn check_snapshots(volume: &Volume, report: &ClientReport, found: &mut Vec<Finding>) {
+    found.extend(
+        report
+            .overdue_snapshot
+            .as_ref()
+            .map(|overdue| snapshot_overdue(volume, overdue)),
+    );
+    if report.is_nearly_full && report.snapshot_bytes > 0 {
+        let name = &volume.name;
+        let text = format!(
+            "volume {name} is nearly full, and its snapshots hold {} of deleted or overwritten files; `qsfs snapshot \
+             list {name}` shows what each one holds",
+            units::bytes(report.snapshot_bytes)
+        );
+        found.push(Finding::new(
+            FindingKind::VolumeFull,
+            name,
+            StatusVerdict::Warning,
+            text,
+        ));
+    }
+}
+
 /// The finding for a scheduled snapshot that the writer has not made.
-pub(super) fn snapshot_overdue(volume: &Volume, overdue: &OverdueSnapshot) -> Finding {
+fn snapshot_overdue(volume: &Volume, overdue: &OverdueSnapshot) -> Finding {
     let name = &volume.name;
     let why = overdue
         .problem()

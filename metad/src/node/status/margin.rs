@@ -125,6 +125,13 @@ impl<'a> FailureDomains<'a> {
         (budget, limits.into_iter().flatten().collect())
     }
 
+    /// Lowers the loss budget of a volume to what its files survive, even if the metadata nodes do not.
+    pub(super) fn of_files(&self, mut budget: LossBudget) -> LossBudget {
+        self.limit_by_filesystems(&mut budget);
+        self.limit_by_shared_disks(&mut budget);
+        budget
+    }
+
     /// The backends on unsafe filesystems that are a finding. A trial on one machine often runs in `/tmp` or in a
     /// container, and survives no loss of a disk anyway.
     fn distrusted(&self) -> impl Iterator<Item = &(&'a Backend, &'a str)> {
@@ -201,7 +208,7 @@ impl<'a> FailureDomains<'a> {
             || (budget.locations == 0 && budget.nodes < before.nodes);
         is_shown.then(|| match &self.voters[..] {
             [(only, _)] => format!(
-                "the only metadata node, {} at {location}, must not fail",
+                "the only voting metadata node, {} at {location}, must not fail",
                 only.name
             ),
             _ if spare > 0 && most > spare => {

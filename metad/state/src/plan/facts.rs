@@ -153,8 +153,11 @@ impl Facts {
             connected: true,
         };
         self.agents.insert(agent, session);
-        for new in facts {
+        for mut new in facts {
             let old = self.backends.get(&new.backend);
+            if let Some(old) = old.filter(|_| new.path.is_empty()) {
+                new.path.clone_from(&old.path);
+            }
             changed |= old.is_none_or(|old| old.healthy != new.healthy);
             if let Some(freed) = self.freed.get_mut(&new.backend) {
                 freed.reported();

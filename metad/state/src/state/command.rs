@@ -27,7 +27,8 @@ pub use crate::compat::command::*;
 /// Level 9: absences can be announced. Level 10: log time can be set back.
 /// Level 11: the authority can be replaced, and volumes have access rules and storage limits.
 /// Level 12: agents prove that they have the disks of their backends, and backends can move between agents.
-pub const FEATURE_LEVEL: u32 = 12;
+/// Level 13: a cluster can have a main location.
+pub const FEATURE_LEVEL: u32 = 13;
 
 /// A command with its time and its request, as proposed to the log.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -119,6 +120,7 @@ impl Command {
             Self::Mutation(Mutation::ControlRepairs(RepairChange::SetAbsence { .. })) => 9,
             Self::SetTimeBack(_) => 10,
             Self::Mutation(Mutation::ClaimBackend(_)) => 12,
+            Self::Mutation(Mutation::SetMainLocation { .. }) => 13,
             Self::Mutation(
                 Mutation::SetAccessRule { .. }
                 | Mutation::SetStorageLimit { .. }

@@ -4,7 +4,7 @@ use super::command::{Admission, MemberRow, Reply};
 use super::kv::{Kv, KvError, RowKey};
 use super::row::{Key, Table};
 use super::settings::Counters;
-use super::{ApplyCommandError, State, authority, tokens};
+use super::{ApplyCommandError, State, authority, main_location, tokens};
 use qsfs_types::api::{Applied, MetadError, Role};
 use qsfs_zstor::id::{Epoch, MetadId};
 
@@ -124,7 +124,9 @@ impl<K: Kv> State<K> {
         counters.agent += ID_GAP;
         counters.backend += ID_GAP;
         self.put_counters(&counters);
-        put(self, &member(id));
+        let member = member(id);
+        put(self, &member);
+        main_location::follow(self, &member)?;
         let volumes = self.volumes()?;
         let kept = self.kept_volumes()?;
         let newest = kept.iter().map(|volume| volume.epoch.0).max();

@@ -123,8 +123,24 @@ pub(super) fn consume<K: Kv>(
     csr: &[u8; 32],
     now_ms: u64,
 ) -> Result<bool, ApplyCommandError> {
+    let mut token = usable(state, hash, role, csr, now_ms)?;
+    let is_repeated = token.used_by.replace(*csr).is_some();
+    if !is_repeated {
+        state.put_row(key(hash), &token);
+    }
+    Ok(is_repeated)
+}
+
+/// Returns the token if this request may use it, or has used it already.
+fn usable<K: Kv>(
+    state: &State<K>,
+    hash: &[u8; 32],
+    role: Role,
+    csr: &[u8; 32],
+    now_ms: u64,
+) -> Result<Token, ApplyCommandError> {
     let refuse = |text: String| Err(ApplyCommandError::Refused(MetadError::Token(text)));
-    let Some(mut token) = state.row::<Token>(&key(hash))? else {
+    let Some(token) = state.row::<Token>(&key(hash))? else {
         return refuse("unknown token; create one with `qsfs token create`".into());
     };
     if token.revoked {
@@ -138,16 +154,14 @@ pub(super) fn consume<K: Kv>(
         ));
     }
     match token.used_by {
-        Some(by) if by == *csr => return Ok(true),
+        Some(by) if by == *csr => return Ok(token),
         Some(_) => return refuse("it was used already; every token joins one process".into()),
         None => {}
     }
     if token.expires_ms <= now_ms {
         return refuse("it expired; create another with `qsfs token create`".into());
     }
-    token.used_by = Some(*csr);
-    state.put_row(key(hash), &token);
-    Ok(false)
+    Ok(token)
 }
 
 /// The name of a role in lower case, as in commands.
@@ -204,6 +218,27 @@ impl<K: Kv> State<K> {
     pub fn is_token_used_by(&self, hash: &[u8; 32], request: &[u8; 32]) -> Result<bool, KvError> {
         let token: Option<Token> = self.row(&key(hash))?;
         Ok(token.is_some_and(|token| token.used_by.as_ref() == Some(request)))
+    }
+
+    /// The role of a token, also of one that cannot be used any more.
+    #[doc(hidden)]
+    pub fn token_role(&self, hash: &[u8; 32]) -> Result<Option<Role>, KvError> {
+        Ok(self.row::<Token>(&key(hash))?.map(|token| token.role))
+    }
+
+    /// Returns why a new process could not use this token now, or `None` if it could.
+    #[doc(hidden)]
+    pub fn token_refusal(
+        &self,
+        hash: &[u8; 32],
+        now_ms: u64,
+    ) -> Result<Option<MetadError>, KvError> {
+        let role = self.token_role(hash)?.unwrap_or(Role::Client);
+        match usable(self, hash, role, &[0; 32], now_ms) {
+            Ok(_) => Ok(None),
+            Err(ApplyCommandError::Refused(refusal)) => Ok(Some(refusal)),
+            Err(ApplyCommandError::Store(error)) => Err(error),
+        }
     }
 
     /// The scope of a token for one volume; `None` for any other token.

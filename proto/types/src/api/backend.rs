@@ -124,6 +124,9 @@ pub struct BackendFacts {
     /// The type of the backend's filesystem if it may not keep what was synced, such as `fuse.rclone`; otherwise empty.
     #[serde(default)]
     pub unsafe_filesystem: String,
+    /// The directory of a hosted backend. Most heartbeats leave it out, and metad does not pass it on.
+    #[serde(default)]
+    pub path: String,
 }
 
 impl BackendFacts {

@@ -407,6 +407,12 @@ pub enum Mutation {
     ClaimStorage(crate::internal::StorageClaim),
     /// Agent: prove that it has the disk of a backend, and serve that backend from now on.
     ClaimBackend(crate::internal::BackendClaim),
+    /// Admin: choose the main location. While the metadata nodes are at fewer than three locations, only those at the
+    /// main location vote.
+    SetMainLocation {
+        /// A location that has a metadata node.
+        location: LocationName,
+    },
 }
 
 /// Result of a [`Mutation`] that was applied.

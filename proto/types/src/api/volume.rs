@@ -98,6 +98,12 @@ pub struct ClientReport {
     /// The scheduled snapshot that should have been made by now, if any. The field is not stored in the Raft log.
     #[serde(skip)]
     pub overdue_snapshot: Option<OverdueSnapshot>,
+    /// Bytes that only snapshots refer to. The field is not stored in the Raft log.
+    #[serde(skip)]
+    pub snapshot_bytes: u64,
+    /// Whether the volume has hardly any space left. The field is not stored in the Raft log.
+    #[serde(skip)]
+    pub is_nearly_full: bool,
 }
 
 impl ClientReport {

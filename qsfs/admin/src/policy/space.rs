@@ -8,7 +8,7 @@ use qsfs_proto::ErrorKind;
 use qsfs_proto::api::Volume;
 use qsfs_volume::space_check::reserve_bytes;
 use qsfs_zstor::id::{BackendId, DatafileId};
-use qsfs_zstor::placement::{Candidate, capacity_per_shard};
+use qsfs_zstor::placement::room;
 use qsfs_zstor::policy::{Geometry, Policy};
 use std::collections::BTreeMap;
 
@@ -155,24 +155,4 @@ async fn stored_data(
             }
         }
     }
-}
-
-/// Returns how many bytes of data fit into the free space. A location or node whose loss the policy must survive takes
-/// at most `m` shards of a stripe, so a large location cannot make up for a small one.
-fn room(backends: &[Candidate], policy: Policy) -> u64 {
-    let mut by_backend = Vec::new();
-    let (mut by_node, mut by_location) = (BTreeMap::<_, u64>::new(), BTreeMap::<_, u64>::new());
-    for backend in backends {
-        by_backend.push(backend.free_bytes);
-        *by_node
-            .entry((&backend.location, &backend.node))
-            .or_default() += backend.free_bytes;
-        *by_location.entry(&backend.location).or_default() += backend.free_bytes;
-    }
-    let free_bytes: Vec<u64> = match policy {
-        policy if policy.survive_locations > 0 => by_location.into_values().collect(),
-        policy if policy.survive_nodes > 0 => by_node.into_values().collect(),
-        _ => by_backend,
-    };
-    capacity_per_shard(&free_bytes, policy.geometry).saturating_mul(policy.geometry.data() as u64)
 }

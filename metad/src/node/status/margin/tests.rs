@@ -106,7 +106,7 @@ fn the_metadata_nodes_limit_what_may_fail() {
         (
             &["a"],
             [0, 0, 1],
-            "the only metadata node, m1 at a, must not fail",
+            "the only voting metadata node, m1 at a, must not fail",
         ),
         (
             &["a", "b"],

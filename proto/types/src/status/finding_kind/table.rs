@@ -211,6 +211,13 @@ findings! {
         meaning: "The writer has missed a scheduled snapshot.",
         advice: "Check the writer's log and clock. `qsfs snapshot create` makes a snapshot now.",
     }
+    VolumeFull {
+        name: "VOLUME_FULL",
+        section: Data,
+        meaning: "A volume is nearly full, and its snapshots hold space. The writer removes the oldest scheduled ones.",
+        advice: "Add disks (`qsfs backend attach`), or remove snapshots (`qsfs snapshot rm`). Deleting a file frees \
+            nothing while a snapshot has it.",
+    }
     DrillFailed {
         name: "DRILL_FAILED",
         section: Data,
@@ -258,8 +265,9 @@ findings! {
         name: "NO_QUORUM",
         section: Metadata,
         meaning: "No majority of the metadata nodes answers. Mounts still work locally, but nothing is committed.",
-        advice: "Start the missing nodes (`qsfs metad serve --data DIR`). If they are lost for good, recover the \
-            cluster as the manual describes.",
+        advice: "Start the missing nodes (`qsfs metad serve --data DIR`). With two homes, `qsfs takeover` at the \
+            second one continues without the main home. If the nodes are lost for good, recover the cluster as the \
+            manual describes.",
     }
     MetadDown {
         name: "METAD_DOWN",

@@ -1,0 +1,171 @@
+//! Says in plain words what the layout of the cluster gives a volume: which loss its files survive, what keeps working
+//! then, and whether the backends allow a better policy.
+
+use crate::placement;
+use crate::state::backends::BackendLoad;
+use crate::state::command::MemberRow;
+use qsfs_proto::api::{Backend, Intent, Member, Verdict, Volume};
+use qsfs_proto::status::{Finding, FindingKind, LossBudget};
+use qsfs_zstor::placement::{Candidate, RequiredSurvival, room, roomiest_policy};
+use qsfs_zstor::policy::Policy;
+use std::collections::BTreeSet;
+
+/// A cheaper policy is worth re-encoding a volume if it gives this much more room.
+const WORTHWHILE_PERCENT: u64 = 10;
+
+/// The places of the metadata nodes and of the backends.
+pub(super) struct Layout<'a> {
+    members: &'a [Member],
+    /// The members that keep a copy at a second home.
+    copies: &'a [MemberRow],
+    /// The backends that take shards, each with its whole capacity as free space.
+    backends: Vec<Candidate>,
+}
+
+fn any(count: u32, kind: &str) -> String {
+    match count {
+        1 => format!("any one {kind}"),
+        _ => format!("any {count} {kind}s"),
+    }
+}
+
+fn bytes_per_byte(policy: Policy) -> f64 {
+    policy.geometry.total() as f64 / policy.geometry.data() as f64
+}
+
+impl<'a> Layout<'a> {
+    pub(super) fn new(
+        members: &'a [Member],
+        copies: &'a [MemberRow],
+        backends: &[(Backend, BackendLoad)],
+    ) -> Self {
+        let serves = |backend: &&Backend| {
+            backend.intent == Intent::Serve && backend.verdict != Verdict::Lost
+        };
+        let backends = backends.iter().map(|(backend, _)| backend).filter(serves);
+        Self {
+            members,
+            copies,
+            backends: backends
+                .map(|backend| placement::candidate(backend, backend.capacity_bytes))
+                .collect(),
+        }
+    }
+
+    /// Describes `files`, the losses that the stored files survive, and `usable`, those after which the volume can
+    /// still be mounted.
+    pub(super) fn survives(&self, files: LossBudget, usable: LossBudget) -> String {
+        let loss = match files {
+            LossBudget {
+                locations: 0,
+                nodes: 0,
+                backends: 0,
+            } => {
+                return "The files may not survive the loss of a disk.".to_owned();
+            }
+            LossBudget {
+                locations: 0,
+                nodes: 0,
+                backends,
+            } => format!("{}, but not of a whole machine", any(backends, "disk")),
+            LossBudget {
+                locations: 0,
+                nodes,
+                ..
+            } => format!("{}, but not of a whole location", any(nodes, "machine")),
+            LossBudget {
+                locations,
+                backends: 0,
+                ..
+            } => format!(
+                "{}, but not of a disk that several share",
+                any(locations, "location")
+            ),
+            LossBudget { locations, .. } => any(locations, "location"),
+        };
+        let voters: Vec<_> = self.members.iter().filter(|member| member.voter).collect();
+        let stays_usable = match files {
+            LossBudget {
+                locations: 0,
+                nodes: 0,
+                ..
+            } => usable.backends > 0,
+            LossBudget { locations: 0, .. } => usable.nodes > 0,
+            _ => usable.locations > 0,
+        };
+        let then = match (self.copies.first(), &voters[..]) {
+            (Some(copy), [main, ..]) if files.locations > 0 => format!(
+                "Without {other}, everything keeps working. Without {main}, {other} can read, and can write after `qsfs \
+                 takeover --apply` there.",
+                other = copy.location,
+                main = main.location
+            ),
+            _ if stays_usable => "Reading and writing go on after such a loss.".to_owned(),
+            (_, [only]) => format!("The volume works only while {} runs.", only.name),
+            _ => "The volume works only while most metadata nodes run.".to_owned(),
+        };
+        format!("The files survive the loss of {loss}. {then}")
+    }
+
+    /// Returns the advice to change the policy, or an empty text. `has_retention` decides who may change it.
+    pub(super) fn advice(&self, volume: &Volume, has_retention: bool) -> String {
+        let Some(new) = self.better_policy(volume.policy) else {
+            return String::new();
+        };
+        let gain = match volume.policy.survive_locations {
+            0 => "can survive the loss of a whole location",
+            _ => "can be as safe in less space",
+        };
+        let nodes = match new.survive_nodes {
+            0 => String::new(),
+            nodes => format!(",node={nodes}"),
+        };
+        let cost = match [new, volume.policy].map(|policy| format!("{:.2}", bytes_per_byte(policy)))
+        {
+            [new, old] if new == old => "the same space".to_owned(),
+            [new, old] => format!("{new} instead of {old} bytes stored per byte"),
+        };
+        format!(
+            "Volume {name} {gain}, with {cost}: `qsfs {}volume set {name} --policy {} --survive location={}{nodes} \
+             --apply`",
+            if has_retention { "--local-admin " } else { "" },
+            new.geometry,
+            new.survive_locations,
+            name = volume.name,
+        )
+    }
+
+    fn better_policy(&self, old: Policy) -> Option<Policy> {
+        let locations: BTreeSet<_> = self
+            .backends
+            .iter()
+            .map(|backend| &backend.location)
+            .collect();
+        let survive = RequiredSurvival {
+            locations: old.survive_locations.max(1),
+            nodes: old.survive_nodes,
+        };
+        match (old.survive_locations, locations.len()) {
+            (0, 2..) => roomiest_policy(survive, 1, &self.backends),
+            (1.., 3..) => {
+                roomiest_policy(survive, old.geometry.parity(), &self.backends).filter(|new| {
+                    let old_room = room(&self.backends, old);
+                    bytes_per_byte(*new) < bytes_per_byte(old)
+                        && room(&self.backends, *new)
+                            >= old_room.saturating_add(old_room / 100 * WORTHWHILE_PERCENT)
+                })
+            }
+            _ => None,
+        }
+    }
+
+    /// Removes the findings that ask for more voters, if the owner has chosen two homes.
+    pub(super) fn accept_two_homes(&self, found: &mut Vec<Finding>) {
+        let is_copy = |name: &str| self.copies.iter().any(|copy| copy.name.as_str() == name);
+        found.retain(|finding| match finding.kind() {
+            Some(FindingKind::MetadFew | FindingKind::MetadMajority) => self.copies.is_empty(),
+            Some(FindingKind::MetadRenewing) => !is_copy(&finding.subject),
+            _ => true,
+        });
+    }
+}
