@@ -56,6 +56,7 @@ pub(crate) use plan_context::PlanContext;
 pub use quotas::DirectoryQuota;
 pub use references::{LiveBytes, Owner};
 pub use rows::RowError;
+pub(crate) use snapshots::DatedInode;
 pub use snapshots::{SnapshotInfo, sizes::SnapshotSize};
 pub use table::TableError;
 pub use terms::WriterTerm;

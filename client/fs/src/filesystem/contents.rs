@@ -1,7 +1,8 @@
 //! File contents: reading, writing, holes and seeking.
 
+use super::snapshots::MARKER_CONTENT;
 use super::{Caller, FileSystem, FsError};
-use crate::namespace::{Action, FILE_BYTES_MAX, FileExtent, Ino};
+use crate::namespace::{Action, DatedInode, FILE_BYTES_MAX, FileExtent, Ino};
 use crate::read_ahead::tree::FileRead;
 use crate::store_api::StoreError;
 use bytes::Bytes;
@@ -141,6 +142,9 @@ impl FileSystem {
     /// Returns the size of a regular file and its extents in `start..end`. This also works for a removed file that this
     /// follower has retained.
     fn contents(&self, ino: Ino, start: u64, end: u64) -> Result<(u64, Vec<FileExtent>), FsError> {
+        if ino.dated() == Some(DatedInode::Marker) {
+            return Ok((MARKER_CONTENT.len() as u64, Vec::new()));
+        }
         let found = self.namespace.contents(ino, start, end)?;
         match self.retained(ino) {
             Some(file) => Ok((file.attributes().size, file.extents(start, end, usize::MAX))),
@@ -177,6 +181,10 @@ impl FileSystem {
         let end = end.min(size);
         let bytes = to_usize(end.saturating_sub(offset));
         let mut missing = Vec::new();
+        if ino.dated() == Some(DatedInode::Marker) {
+            buffer[..bytes].copy_from_slice(&MARKER_CONTENT[to_usize(end) - bytes..to_usize(end)]);
+            return Ok(ContentsRead { bytes, missing });
+        }
         let retained = self.retained(ino);
         if retained.is_some_and(|file| file.read_copy(offset, &mut buffer[..bytes])) {
             return Ok(ContentsRead { bytes, missing });
@@ -402,6 +410,9 @@ impl FileSystem {
         what: Seek,
         block_bytes: u64,
     ) -> Result<u64, FsError> {
+        if ino.dated().is_some() {
+            return self.seek_without_holes(ino, offset, what);
+        }
         let (size, _) = self.contents(ino, offset, offset)?;
         if offset >= size {
             return Err(FsError::NoDataThere);

@@ -18,10 +18,10 @@ impl FileSystem {
         clear_privileges: bool,
         caller: Caller,
     ) -> Result<u64, FsError> {
-        if self.retained(from).is_some() {
+        if self.retained(from).is_some() || from.dated().is_some() {
             // On this error, the kernel falls back to reading and writing the bytes.
             return Err(FsError::NotSupported(
-                "sharing the bytes of a file that another writer has removed",
+                "sharing the bytes of a file that is not stored in the volume",
             ));
         }
         self.check_quota((to, to_offset), bytes, Some((from, from_offset)))?;

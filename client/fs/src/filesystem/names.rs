@@ -3,7 +3,7 @@
 use super::{Caller, FileSystem, FsError, NAME_BYTES_MAX, TARGET_BYTES_MAX, acl};
 use crate::namespace::apply::REAP_EXTENTS;
 use crate::namespace::{
-    Action, ActionGroup, Attributes, Ino, NamespaceEntry, PlanContext, RenameMode, Time,
+    Action, ActionGroup, Attributes, DatedInode, Ino, NamespaceEntry, PlanContext, RenameMode, Time,
 };
 use serde::{Deserialize, Serialize};
 use std::ops::ControlFlow;
@@ -240,6 +240,9 @@ impl FileSystem {
 
     /// Returns the target of a symlink.
     pub fn readlink(&self, ino: Ino) -> Result<Vec<u8>, FsError> {
+        if ino.dated() == Some(DatedInode::Link) {
+            return self.dated_target(ino)?.ok_or(FsError::NotFound);
+        }
         self.namespace
             .target(ino)?
             .or_else(|| self.retained(ino)?.target.clone())
@@ -415,6 +418,9 @@ impl FileSystem {
 
     /// Opens a file. It then exists until [`FileSystem::release`], even without a name.
     pub fn open(&self, ino: Ino) -> Result<Attributes, FsError> {
+        if ino.dated() == Some(DatedInode::Marker) {
+            return self.getattr(ino).inspect(|_| self.open_files.open(ino));
+        }
         // The lock prevents an unlink between the lookup and the open.
         let found = self.namespace.while_locked(|| {
             let found = self.attributes(ino);

@@ -1,8 +1,12 @@
 //! Snapshots: making, holding, removing and restoring them. The module `directory` shows them to programs.
 
+mod by_date;
 mod directory;
 mod reads;
 
+#[doc(hidden)]
+pub use by_date::BY_DATE_NAME;
+pub(super) use by_date::MARKER_CONTENT;
 pub use directory::SNAPSHOTS_NAME;
 
 use super::names::check_name;
@@ -115,7 +119,7 @@ impl FileSystem {
     }
 
     pub(super) fn snapshot_file_closed(&self, ino: Ino) {
-        if ino.snapshot() != 0 {
+        if ino.snapshot() != 0 && !ino.is_snapshot_list() {
             self.snapshot_state
                 .reads
                 .close(ino.snapshot(), Instant::now());

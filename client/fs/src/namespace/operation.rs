@@ -419,6 +419,15 @@ impl KeepRule {
         weeks: 0,
         months: 0,
     };
+
+    /// The rule that the first writer of a volume sets. Older volumes keep [`Self::DEFAULT`], because more snapshots
+    /// would take space that their owners have not planned for.
+    #[doc(hidden)]
+    pub const OF_NEW_VOLUMES: Self = Self {
+        weeks: 4,
+        months: 12,
+        ..Self::DEFAULT
+    };
 }
 
 /// An extent that was kept for a snapshot.

@@ -6,6 +6,7 @@
 mod inode_numbers;
 pub(super) mod sizes;
 
+pub(crate) use inode_numbers::DatedInode;
 pub(super) use inode_numbers::{SNAPSHOT_NUMBER_MAX, in_journal};
 
 use super::history::RowsAt;

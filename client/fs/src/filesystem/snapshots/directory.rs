@@ -4,9 +4,12 @@
 //! then. These inodes have numbers of their own, see [`Ino::in_snapshot`], and otherwise work like all other inodes,
 //! except that they give no privileges.
 
+use super::BY_DATE_NAME;
 use crate::filesystem::names::{DirectoryEntry, check_name};
 use crate::filesystem::{FileSystem, FsError};
-use crate::namespace::{Action, Attributes, Ino, NamespaceEntry, NamespaceError, TableError, Time};
+use crate::namespace::{
+    Action, Attributes, DatedInode, Ino, NamespaceEntry, NamespaceError, TableError, Time,
+};
 use std::ops::ControlFlow;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
@@ -79,6 +82,9 @@ impl FileSystem {
 
     /// Returns the parent of a directory. The parent of a hidden directory is the directory whose snapshots it lists.
     pub(in crate::filesystem) fn parent_of(&self, directory: Ino) -> Result<Option<Ino>, FsError> {
+        if directory.dated().is_some() {
+            return Ok(Some(directory.in_snapshot_list()));
+        }
         if directory.is_snapshot_list() {
             return Ok(Some(directory.today()));
         }
@@ -92,6 +98,9 @@ impl FileSystem {
         &self,
         directory: Ino,
     ) -> Result<Option<Attributes>, FsError> {
+        if let Some(kind) = directory.dated() {
+            return self.dated_attributes(directory, kind);
+        }
         let found = self.namespace.attributes(directory.today())?;
         let is_directory = |found: &Attributes| found.kind() == libc::S_IFDIR;
         Ok(found.filter(is_directory).map(|found| Attributes {
@@ -108,10 +117,16 @@ impl FileSystem {
         list: Ino,
         name: &[u8],
     ) -> Result<Option<Attributes>, FsError> {
+        if list.dated().is_some() {
+            return self.lookup_date(list, name);
+        }
         match self.namespace.snapshot_named(name)? {
             Some(snapshot) => Ok(self
                 .namespace
                 .attributes(list.in_snapshot(snapshot.number))?),
+            None if name == BY_DATE_NAME.as_bytes() => {
+                self.snapshot_list(list.as_dated(DatedInode::Directory))
+            }
             // The snapshot was removed while it was being read. Report ESTALE, because backup programs take ENOENT for
             // a file that was deleted meanwhile, and report success.
             None if self.snapshot_state.reads.remembers(name, Instant::now()) => {
@@ -129,16 +144,18 @@ impl FileSystem {
         after: u64,
         visit: &mut dyn FnMut(DirectoryEntry) -> ControlFlow<()>,
     ) -> Result<(), FsError> {
+        if list.dated().is_some() {
+            return self.list_dates(list, after, visit);
+        }
         for snapshot in self.snapshots()? {
             // The first two cookies belong to `.` and `..`.
             let cookie = snapshot.number + 2;
             if cookie <= after {
                 continue;
             }
-            let ino = list.in_snapshot(snapshot.number);
-            let attributes = match self.namespace.attributes(ino) {
-                Ok(None) | Err(NamespaceError::Table(TableError::SnapshotRemoved)) => continue,
-                found => found?,
+            let attributes = self.directory_in_snapshot(list, snapshot.number)?;
+            let Some(Attributes { ino, .. }) = attributes else {
+                continue;
             };
             let entry = NamespaceEntry {
                 name: snapshot.name,
@@ -151,6 +168,18 @@ impl FileSystem {
             }
         }
         Ok(())
+    }
+
+    /// Returns the directory whose snapshots `list` shows as it is in one of them, if it is there.
+    pub(super) fn directory_in_snapshot(
+        &self,
+        list: Ino,
+        number: u64,
+    ) -> Result<Option<Attributes>, FsError> {
+        match self.namespace.attributes(list.in_snapshot(number)) {
+            Err(NamespaceError::Table(TableError::SnapshotRemoved)) => Ok(None),
+            found => Ok(found?),
+        }
     }
 
     /// Refuses to run a program from a snapshot if the program would gain privileges, because nobody can remove or

@@ -33,6 +33,18 @@ const LIST: u64 = SNAPSHOT_NUMBER_MAX + 1;
 /// A pseudo snapshot number for slots that are left out. No snapshot has this number.
 const UNKNOWN: u64 = LIST + 1;
 
+/// The inodes of the directory that lists the snapshots by date. Each kind has a pseudo snapshot number.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[repr(u64)]
+pub(crate) enum DatedInode {
+    /// The directory itself. Its own number is that of the directory whose snapshots it lists.
+    Directory = UNKNOWN + 1,
+    /// A symlink to a snapshot. Its own number is that of the snapshot.
+    Link,
+    /// A file that tells media servers to skip the directory.
+    Marker,
+}
+
 const fn low(value: u64, bits: u32) -> u64 {
     value & ((1 << bits) - 1)
 }
@@ -77,9 +89,25 @@ impl Ino {
         self.in_snapshot(LIST)
     }
 
-    /// Whether this is a hidden directory that lists the snapshots of a directory.
+    /// Whether this is a hidden directory that lists the snapshots of a directory, or a file that is made up for such a
+    /// list. These inodes have no rows.
     pub const fn is_snapshot_list(self) -> bool {
-        self.snapshot() == LIST
+        self.snapshot() == LIST || self.dated().is_some()
+    }
+
+    /// Returns the inode of this kind that has this number as its own.
+    pub(crate) const fn as_dated(self, kind: DatedInode) -> Self {
+        self.in_snapshot(kind as u64)
+    }
+
+    /// Returns what this inode is in the list by date, if it belongs to one.
+    pub(crate) const fn dated(self) -> Option<DatedInode> {
+        match self.snapshot().checked_sub(DatedInode::Directory as u64) {
+            Some(0) => Some(DatedInode::Directory),
+            Some(1) => Some(DatedInode::Link),
+            Some(2) => Some(DatedInode::Marker),
+            _ => None,
+        }
     }
 
     /// Returns the snapshot that the inode number belongs to, or 0 for a current file.
