@@ -349,7 +349,7 @@ impl Compaction {
         bytes > ignored_bytes || (bytes > 0 && self.is_nearly_full())
     }
 
-    fn is_nearly_full(&self) -> bool {
+    pub(crate) fn is_nearly_full(&self) -> bool {
         self.volume_store
             .space()
             .is_some_and(VolumeSpace::is_nearly_full)

@@ -6,7 +6,7 @@
 //! without a majority nobody else can take over either. A writer that learns of a higher epoch stops writing, unless
 //! that epoch only comes from a cluster restored from a backup ([`crate::session`] decides).
 
-mod holder_id;
+pub(crate) mod holder_id;
 
 pub(crate) use holder_id::{acquire_at_start, holder_id};
 

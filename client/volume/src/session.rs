@@ -58,7 +58,7 @@ use crate::lease::{self, HeldLease};
 use crate::pins::Pins;
 use crate::push::Pusher;
 use crate::push::transfer::TransferContext;
-use crate::recover::RecoveryReport;
+use crate::recover::{RecoveryReport, take_back};
 use crate::state::ClientFile;
 use crate::store::layout::StateDir;
 use crate::store::{LocalStore, StoreEvents, StoreSettings};
@@ -383,7 +383,12 @@ impl Session {
         }
         let release = async {
             if let Some(epoch) = self.local().fenced() {
-                self.set_aside(epoch);
+                match self.take_back_unknown().await {
+                    Ok(()) => self.set_aside(epoch),
+                    Err(error) => {
+                        tracing::warn!(%error, "the next mount sets aside what the volume lacks")
+                    }
+                }
             } else if let Some(lease) = &self.mount.role.acquired_lease() {
                 lease::release(self.context.cluster.as_ref(), lease).await;
             }
@@ -416,6 +421,20 @@ impl Session {
         if jobs.is_err() {
             tracing::warn!("the local disk does not answer; the mount ends without waiting for it");
         }
+    }
+
+    /// If the cluster has started again from an older state, the volume may also lack what this writer has pushed.
+    /// Those datafiles must count as not pushed before they are set aside, or an export would leave their files out.
+    async fn take_back_unknown(&self) -> Result<(), MountError> {
+        let cluster = self.context.cluster.as_ref();
+        if cluster.began_anew() <= self.client_file.lock().began_anew() {
+            return Ok(());
+        }
+        let (media, dir) = (self.local().media(), self.local().dir());
+        let volume = cluster.volume_by_id(self.volume.id).await;
+        let volume = volume.map_err(MountError::metad("look up the volume"))?;
+        let records = inputs::records_for_recovery(cluster, media, dir, &volume).await?;
+        tokio::task::block_in_place(|| take_back(media, dir, &records, self.epoch())).map(drop)
     }
 
     fn set_aside(&self, epoch: Epoch) {

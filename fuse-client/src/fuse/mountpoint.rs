@@ -6,6 +6,9 @@ use super::mounted::MountedVolume;
 use nix::errno::Errno;
 use std::path::{Path, PathBuf};
 
+/// A tree of more directories than this is somebody's work, even without a file.
+const EMPTY_DIRECTORIES_MAX: usize = 1_000;
+
 /// A directory at which a volume can be mounted.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MountPoint {
@@ -20,8 +23,8 @@ pub fn is_mount_point(path: &Path) -> bool {
     resolve(path).is_ok_and(|absolute| mounted_at(&absolute).is_some())
 }
 
-/// Checks that the path is an empty directory at which nothing is mounted, or an automount point. Detaches a dead
-/// QSFS mount first.
+/// Checks that the path is a directory without files at which nothing is mounted, or an automount point. Detaches a
+/// dead QSFS mount first.
 pub fn check_mount_point(path: &Path) -> Result<MountPoint, FuseError> {
     let refuse = |reason: String| FuseError::MountPoint {
         path: path.to_path_buf(),
@@ -56,16 +59,37 @@ pub fn check_mount_point(path: &Path) -> Result<MountPoint, FuseError> {
             absolute.display()
         )));
     }
-    let mut entries = std::fs::read_dir(&absolute).map_err(|error| refuse(error.to_string()))?;
-    if entries.next().is_some() {
-        return Err(refuse(
-            "the directory is not empty; choose or make an empty one".into(),
-        ));
+    if let Some(hidden) = would_hide(&absolute).map_err(|error| refuse(error.to_string()))? {
+        return Err(refuse(format!(
+            "the directory is not empty, and the mount would hide {}; move that away, or choose another directory",
+            hidden.display()
+        )));
     }
     Ok(MountPoint {
         path: absolute,
         detached_dead_mount,
     })
+}
+
+/// Returns something below a directory that is more than an empty directory. Docker creates empty directories for a
+/// container that starts before the mount, and these hide nothing.
+fn would_hide(top: &Path) -> std::io::Result<Option<PathBuf>> {
+    let mut directories = vec![top.to_owned()];
+    let mut seen = 0;
+    while let Some(directory) = directories.pop() {
+        for entry in std::fs::read_dir(directory)? {
+            let entry = entry?;
+            seen += 1;
+            if !entry.file_type()?.is_dir()
+                || seen > EMPTY_DIRECTORIES_MAX
+                || mounted_at(&entry.path()).is_some()
+            {
+                return Ok(Some(entry.path()));
+            }
+            directories.push(entry.path());
+        }
+    }
+    Ok(None)
 }
 
 /// Resolves symlinks and relative paths, even if the last component is a dead mount.
@@ -132,5 +156,9 @@ mod tests {
         let good = dir.path().join("good");
         std::fs::create_dir(&good).unwrap();
         assert!(!check_mount_point(&good).unwrap().detached_dead_mount);
+        std::fs::create_dir_all(good.join("made/by/docker")).unwrap();
+        check_mount_point(&good).unwrap();
+        std::fs::write(good.join("made/by/me"), b"").unwrap();
+        assert!(reason(&good).contains("made/by/me"));
     }
 }

@@ -47,7 +47,7 @@ pub(crate) fn holder_id(client: ClientId, dir: &StateDir) -> ClientId {
 
 /// Whether both ids belong to one state directory or to copies of it. Older versions use the client id itself as holder
 /// id.
-fn are_related(one: ClientId, other: ClientId) -> bool {
+pub fn are_related(one: ClientId, other: ClientId) -> bool {
     one.as_bytes()[..SHARED_BYTES] == other.as_bytes()[..SHARED_BYTES]
 }
 

@@ -236,6 +236,8 @@ impl Mount {
                 .unwrap_or_default(),
             tail: self.tail.report(self.namespace().applied_sequence()),
             disk_full: self.cache.full().unwrap_or_default(),
+            snapshot_bytes: self.namespace().snapshot_bytes(),
+            is_nearly_full: self.compaction.is_nearly_full(),
             overdue_snapshot: self.keeper.overdue(std::time::Instant::now()),
             upload: backlog.moving.then_some(UploadReport {
                 left_bytes: backlog.left_bytes,

@@ -199,6 +199,10 @@ impl<'a> LocalSetup<'a> {
         let metad = keeping_addresses(context.clone(), options, dir)
             .client_with(&identity, id, Timing::default())
             .map_err(MountError::metad("connect to metad"))?;
+        let metad = match options.read_only {
+            true => metad.reading_copies(),
+            false => metad,
+        };
         Ok(Self {
             options,
             dir,

@@ -16,7 +16,7 @@ use crate::session::{Session, keys, reencoded, verification};
 use crate::tail::replicator::Replicator;
 use parking_lot::Mutex;
 use qsfs_fs::filesystem::{Caller, FsError};
-use qsfs_fs::namespace::{Time, WriterTerm};
+use qsfs_fs::namespace::{KeepRule, Time, WriterTerm};
 use qsfs_tail::reader::MayDiscard;
 use qsfs_zstor::id::{DatafileId, Epoch};
 use std::sync::Arc;
@@ -199,7 +199,14 @@ impl Session {
                     now: Time::now(),
                     ..self.terms.founder
                 };
+                let is_new = self.filesystem.namespace().applied_sequence() == 0;
                 block_in_place(|| self.filesystem.start_writing(founder))?;
+                if is_new {
+                    block_in_place(|| {
+                        self.filesystem
+                            .set_keep_rule(KeepRule::OF_NEW_VOLUMES, founder.now)
+                    })?;
+                }
                 // Without the term, former writers only keep copies that they could delete.
                 if let Err(error) = block_in_place(|| self.begin_term()) {
                     tracing::warn!(%error, "cannot record that this mount has taken the volume over");
