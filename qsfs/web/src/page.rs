@@ -1,11 +1,12 @@
 //! The HTML of the web page. It has no scripts, and the templates escape every text.
 
+use crate::answers;
 use crate::history::{ChartSample, DAY_MS, SAMPLE_INTERVAL};
 use maud::{DOCTYPE, Markup, html};
 use qsfs_admin::status_text::{self, shared};
 use qsfs_admin::units;
 use qsfs_proto::clock;
-use qsfs_proto::status::{BackendState, BackendStatus, Status, StatusVerdict, VolumeStatus};
+use qsfs_proto::status::{BackendState, BackendStatus, Status, VolumeStatus};
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
@@ -45,17 +46,18 @@ pub(crate) fn notice(text: &str) -> String {
 pub(crate) fn overview(status: &Status, samples: &[ChartSample]) -> String {
     let number = |count: u64| count.to_string();
     let body = html! {
-        (health(status))
-        h2 { "Repairs" }
-        .card {
-            p { (status_text::resilver_line(&status.resilver)) }
-            small { (status_text::bad_shards_line(status)) }
-        }
+        (questions(status))
+        (problems(status))
+        h2 { "Disks" }
+        .grid { (storage(status)) }
         h2 { "Volumes" }
         .grid { (volumes(status)) }
-        h2 { "Storage" }
-        @if let Some(forecast) = status_text::forecast_line(status) { p { (forecast) } }
-        .grid { (storage(status)) }
+        h2 { "Repairs and metadata" }
+        .card {
+            p { (status_text::resilver_line(&status.resilver)) }
+            p { (status_text::bad_shards_line(status)) }
+            p { (status_text::metadata_line(status)) }
+        }
         h2 { "Last 24 hours" }
         .grid {
             (chart("Used space", samples, |sample| sample.used_bytes, units::bytes))
@@ -67,16 +69,28 @@ pub(crate) fn overview(status: &Status, samples: &[ChartSample]) -> String {
     document(&format!("QSFS: {}", status.verdict.as_str()), &body)
 }
 
-fn health(status: &Status) -> Markup {
+fn questions(status: &Status) -> Markup {
+    let (alarm, safety) = answers::safety(status);
+    let paragraphs = |texts: Vec<String>| html! { @for text in texts { p { (message(&text)) } } };
+    let survives = status
+        .volumes
+        .iter()
+        .map(|volume| format!("{}: {}", volume.name, volume.survives));
     html! {
-        h1.(status.verdict.as_str()) {
-            @match status.verdict {
-                StatusVerdict::Ok => "Healthy: nothing to do",
-                StatusVerdict::Warning => "Warning: something needs attention",
-                StatusVerdict::Critical => "Critical: act now",
-            }
+        h1 { "Are my files safe?" }
+        p.answer.(alarm.as_str()) { (safety) }
+        .grid.questions {
+            section.card { h2 { "What should I do?" } (paragraphs(answers::tasks(status))) }
+            section.card { h2 { "What may fail?" } (paragraphs(survives.collect())) }
+            section.card { h2 { "When was that last proven?" } (paragraphs(answers::proofs(status))) }
+            section.card { h2 { "When are the disks full?" } p { (answers::space(status)) } }
         }
-        p { small { (status_text::metadata_line(status)) } }
+    }
+}
+
+fn problems(status: &Status) -> Markup {
+    html! {
+        @if !status.findings.is_empty() { h2 { "Problems" } }
         @for finding in &status.findings {
             .card.finding {
                 h3 { span.(finding.severity.as_str()) { (finding.name) } small { (finding.subject) } }
@@ -99,6 +113,7 @@ fn volumes(status: &Status) -> Markup {
                 dl {
                     dt { "At risk" } dd { (status_text::at_risk(volume)) }
                     @if let Some(upload) = volume.upload { dt { "Upload" } dd { (upload.to_string()) } }
+                    @if volume.snapshot_bytes > 0 { dt { "Snapshots hold" } dd { (units::bytes(volume.snapshot_bytes)) } }
                     @if let Some(retention) = &volume.retention {
                         dt { "Retention" } dd { (status_text::retained_states(retention)) }
                         dt { "Held" } dd { (status_text::held(retention)) }
@@ -149,7 +164,7 @@ fn storage(status: &Status) -> Markup {
             .push(backend);
     }
     html! {
-        @if locations.is_empty() { p.card { (message("None yet: `qsfs agent join` adds disks.")) } }
+        @if locations.is_empty() { p.card { (message("None yet: `qsfs join` adds disks.")) } }
         @for (location, nodes) in &locations {
             @let free_bytes = nodes.values().flatten().map(|backend| backend.free_bytes).sum();
             .card {
@@ -158,7 +173,7 @@ fn storage(status: &Status) -> Markup {
                     h4 { (node) }
                     @for backend in backends {
                         label.row {
-                            span { "backend " (backend.id) " " b.(backend.state) { (backend.state) } }
+                            span { (backend.path) " " small { "backend " (backend.id) } " " b.(backend.state) { (backend.state) } }
                             small { (units::bytes(backend.used_bytes)) " of " (units::bytes(backend.capacity_bytes)) }
                             progress value=(backend.used_bytes) max=(backend.capacity_bytes) {}
                         }

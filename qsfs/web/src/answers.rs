@@ -1,0 +1,189 @@
+//! The owner's questions at the top of the web page, answered from the status without any technical term.
+
+use qsfs_admin::units;
+use qsfs_proto::clock::now_ms;
+use qsfs_proto::status::{
+    BackendState, BackendStatus, FindingKind, Status, StatusVerdict, VolumeStatus,
+};
+use qsfs_proto::units::counted;
+
+const DAY_S: u64 = 24 * 3_600;
+/// A forecast beyond this many days says nothing.
+const FORECAST_DAYS_MAX: u64 = 3_650;
+/// Changes that have waited this long on their writer are later than the product promises.
+const LATE_S: u64 = 20 * 60;
+
+fn names(status: &Status, has: impl Fn(&VolumeStatus) -> bool) -> Option<String> {
+    let found = status.volumes.iter().filter(|volume| has(volume));
+    let names: Vec<_> = found.map(|volume| volume.name.as_str()).collect();
+    (!names.is_empty()).then(|| names.join(", "))
+}
+
+fn has_finding(status: &Status, kinds: &[FindingKind]) -> bool {
+    let mut found = status.findings.iter().filter_map(|finding| finding.kind());
+    found.any(|kind| kinds.contains(&kind))
+}
+
+/// Answers "Are my files safe?", and says how alarming the answer is.
+pub(crate) fn safety(status: &Status) -> (StatusVerdict, String) {
+    use StatusVerdict::{Critical, Ok, Warning};
+    let has_no_spare = |volume: &VolumeStatus| {
+        let left = volume.may_still_fail.unwrap_or(volume.loss_budget);
+        volume.loss_budget.backends == 0
+            || (left.backends == 0 && volume.loss_budget.locations == 0)
+    };
+    let is_late = |volume: &VolumeStatus| volume.at_risk_bytes > 0 && volume.at_risk_age_s > LATE_S;
+    if has_finding(status, &[FindingKind::NoQuorum]) {
+        (Critical, "That is not known now, because the machines that keep the records do not answer. Nothing new is stored until they do.".into())
+    } else if let Some(names) = names(status, |volume| volume.unreadable > 0) {
+        (
+            Critical,
+            format!(
+                "No. Some files of {names} cannot be read now, because too many disks are missing."
+            ),
+        )
+    } else if let Some(names) = names(status, is_late) {
+        (
+            Critical,
+            format!(
+                "Not all. Recent changes in {names} have not reached the disks of the cluster."
+            ),
+        )
+    } else if has_finding(status, &[FindingKind::DataStranded]) {
+        (
+            Warning,
+            "Not all. Some changes exist only on the machine that wrote them.".into(),
+        )
+    } else if let Some(names) = names(status, has_no_spare) {
+        (
+            Warning,
+            format!(
+                "Barely. All files can be read, but the loss of one disk could cost files of {names}."
+            ),
+        )
+    } else if let Some(names) = names(status, |volume| volume.below_policy > 0) {
+        (
+            Warning,
+            format!(
+                "Less than usual. All files can be read, but {names} has lost some of its protection."
+            ),
+        )
+    } else if status.volumes.is_empty() {
+        (Ok, "There are no files yet.".into())
+    } else if status.verdict == Ok {
+        (
+            Ok,
+            "Yes. All stored files can be read, and have their full protection.".into(),
+        )
+    } else {
+        (status.verdict, "All stored files can be read and have their full protection, but something else needs you.".into())
+    }
+}
+
+fn disks_in_use(status: &Status) -> impl Iterator<Item = &BackendStatus> {
+    status
+        .backends
+        .iter()
+        .filter(|backend| !backend.is(BackendState::Retired))
+}
+
+/// Answers "When was that last proven?" with the checks of the disks, and with a sentence for each volume's drill.
+pub(crate) fn proofs(status: &Status) -> Vec<String> {
+    // `None` is the least, and times in RFC 3339 format sort as texts.
+    let oldest = disks_in_use(status)
+        .filter(|disk| disk.shards > 0)
+        .map(|disk| disk.last_scrub.as_deref())
+        .min();
+    let scrubs = oldest.map(|oldest| match oldest.and_then(|time| time.get(..10)) {
+        Some(day) => format!("Every disk was read completely on {day} or later."),
+        None => "Not every disk has been read completely yet. That happens by itself.".to_owned(),
+    });
+    let drills = status.volumes.iter().map(|volume| {
+        let name = &volume.name;
+        match volume
+            .drills
+            .as_ref()
+            .and_then(|drills| drills.last.as_ref())
+        {
+            Some(last) if last.problem.is_empty() => {
+                format!(
+                    "The recovery kit of {name} brought its files back in a test {}.",
+                    units::since(last.ended_ms)
+                )
+            }
+            Some(last) => format!(
+                "The test of the recovery kit of {name} failed {}.",
+                units::since(last.ended_ms)
+            ),
+            None => format!(
+                "The recovery kit of {name} was never tested. `qsfs drill {name}` does that."
+            ),
+        }
+    });
+    scrubs.into_iter().chain(drills).collect()
+}
+
+/// Answers "When are the disks full?".
+pub(crate) fn space(status: &Status) -> String {
+    let free_bytes: u64 = disks_in_use(status).map(|disk| disk.free_bytes).sum();
+    let when = match status.full_in_s.map(|seconds| seconds / DAY_S) {
+        Some(0) => "The first disk is full within a day.".to_owned(),
+        Some(days @ ..FORECAST_DAYS_MAX) => {
+            let date = qsfs_proto::clock::format_rfc3339(now_ms() + days * DAY_S * 1_000);
+            format!(
+                "At the recent growth, the first disk is full in {}, around {}.",
+                counted(days, "day"),
+                date.get(..10).unwrap_or(&date)
+            )
+        }
+        Some(_) => "At the recent growth, that takes more than ten years.".to_owned(),
+        None => "There is no forecast, because the data has not grown over a whole day.".to_owned(),
+    };
+    format!(
+        "{when} The disks that work have {} free.",
+        units::bytes(free_bytes)
+    )
+}
+
+/// Names a disk as its owner knows it, such as `/disks/a/qsfs on nas at ams`.
+pub(crate) fn disk_name(disk: &BackendStatus) -> String {
+    let place = format!("on {} at {}", disk.node, disk.location);
+    match disk.path.as_str() {
+        "" => format!("Disk {} {place}", disk.id),
+        path => format!("The disk {path} {place}"),
+    }
+}
+
+/// Answers "What should I do?" with one sentence for each thing, the most urgent first. The findings have the details.
+pub(crate) fn tasks(status: &Status) -> Vec<String> {
+    let is_missing = |disk: &BackendStatus| {
+        matches!(disk.state(), Some(BackendState::Down | BackendState::Lost))
+    };
+    let mut tasks = Vec::new();
+    for disk in disks_in_use(status).filter(|disk| is_missing(disk)) {
+        let mut neighbours = disks_in_use(status)
+            .filter(|other| (&other.location, &other.node) == (&disk.location, &disk.node));
+        let task = match neighbours.all(is_missing) {
+            true => format!(
+                "Check the machine {} at {}: none of its disks answers.",
+                disk.node, disk.location
+            ),
+            false => format!("{} does not answer. Check or replace it.", disk_name(disk)),
+        };
+        if !tasks.contains(&task) {
+            tasks.push(task);
+        }
+    }
+    if !status.findings.is_empty() {
+        let problems = counted(status.findings.len() as u64, "problem");
+        tasks.push(format!(
+            "Read about the {problems} below. Each says what to do."
+        ));
+    }
+    let advice = status.volumes.iter().map(|volume| volume.advice.clone());
+    tasks.extend(advice.filter(|advice| !advice.is_empty()));
+    if tasks.is_empty() {
+        tasks.push("Nothing.".to_owned());
+    }
+    tasks
+}
