@@ -16,7 +16,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 
 /// Port on which an agent serves its backends by default.
-const PORT: u16 = 7410;
+pub(crate) const PORT: u16 = 7410;
 
 /// Data directory of the agent that the service runs.
 pub(crate) const DATA_DIR: &str = "/var/lib/qsfs/agent";
@@ -128,6 +128,11 @@ pub(crate) struct RunningAgent {
 }
 
 impl RunningAgent {
+    /// The agent with this data directory, for changes that are carried out at once.
+    pub(crate) fn applying(data: PathBuf) -> Self {
+        Self { data, apply: true }
+    }
+
     pub(crate) async fn change(&self, change: AgentChange) -> anyhow::Result<()> {
         if let AgentChange::Attach { dir, .. } = &change
             && let Some(user) = ServiceUser::owning(&self.data)
@@ -155,7 +160,10 @@ impl RunningAgent {
     }
 }
 
-async fn join(options: AgentJoinOptions, delete_delay: Option<u32>) -> anyhow::Result<()> {
+pub(crate) async fn join(
+    options: AgentJoinOptions,
+    delete_delay: Option<u32>,
+) -> anyhow::Result<()> {
     let data = options.data.clone();
     let dirs: Vec<_> = options
         .backends

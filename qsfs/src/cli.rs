@@ -14,6 +14,7 @@ use crate::{
     token, top, umount, version, volume, web, zdb,
 };
 use crate::{audit, bench, csi, drill, fsck, history, kubernetes, limit, local_admin, recover};
+use crate::{machine, move_in, takeover};
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use clap_complete::Shell;
 use qsfs_admin::address::{InvalidEndpoint, parse_endpoint};
@@ -101,6 +102,14 @@ fn parse_metad(text: &str) -> Result<String, InvalidEndpoint> {
 /// Top-level commands.
 #[derive(Debug, Subcommand)]
 pub(crate) enum QsfsCommand {
+    /// Set up the first machine of a cluster, and mount a new volume
+    Init(Box<machine::InitArguments>),
+    /// Add this machine to a cluster, with its disks or as a client
+    Join(Box<machine::JoinArguments>),
+    /// Make the location of this machine the main home, also while the present one is off
+    Takeover(takeover::TakeoverArguments),
+    /// Move files into a volume, and remove each original when its copy is safe
+    Move(move_in::MoveArguments),
     /// Run a whole cluster on this machine, to try things out
     Dev(Box<dev::DevArguments>),
     /// Run, inspect and repair metadata nodes
@@ -165,7 +174,12 @@ pub(crate) enum QsfsCommand {
     /// Show cluster health, data at risk and repair progress
     Status(status::StatusArguments),
     /// Print cluster health in one line, for monitoring; exit code: 0 ok, 1 warning, 2 critical, 3 unknown
-    Health,
+    Health {
+        /// Instead, check that the processes answer which `qsfs init` or `qsfs join` has set up on this machine. DATA is
+        /// the directory of that command [default: /var/lib/qsfs]
+        #[arg(long, value_name = "DATA", require_equals = true)]
+        local: Option<Option<PathBuf>>,
+    },
     /// Show live throughput by client and operation
     Top(top::TopArguments),
     /// Print a login link to the web page of the cluster
@@ -286,7 +300,7 @@ impl QsfsCommand {
             | Self::Fsck(_)
             | Self::Drill(_)
             | Self::Status(_)
-            | Self::Health
+            | Self::Health { local: None }
             | Self::Top(_)
             | Self::Web { .. }
             | Self::Doctor { .. }
@@ -306,12 +320,17 @@ impl QsfsCommand {
                 KubernetesCommand::Certificate { .. } | KubernetesCommand::Join(_),
             )
             | Self::Dev(_) => NOTHING,
+            // These commands make their own certificates, and must work while the cluster does not answer.
+            Self::Init(_) | Self::Join(_) | Self::Takeover(_) | Self::Health { local: Some(_) } => {
+                NOTHING
+            }
             // A renewal could wait for the cluster beyond the time limit, and the mount renews the certificate anyway.
             Self::Bench(_) => NOTHING,
             // These commands talk to a mount, or to no other process.
             Self::Umount(_)
             | Self::UmountHelper(_)
             | Self::Sync(_)
+            | Self::Move(_)
             | Self::Watch(_)
             | Self::Limit(_)
             | Self::Quota(_)
@@ -349,6 +368,10 @@ pub(crate) async fn run(arguments: Cli) -> anyhow::Result<u8> {
         qsfs_admin::connection::renew_if_due(cluster).await;
     }
     match arguments.command {
+        QsfsCommand::Init(arguments) => machine::init(*arguments, cluster).await?,
+        QsfsCommand::Join(arguments) => machine::join(*arguments, cluster).await?,
+        QsfsCommand::Takeover(arguments) => takeover::run(&arguments).await?,
+        QsfsCommand::Move(arguments) => move_in::run(&arguments)?,
         QsfsCommand::Dev(arguments) => dev::run(*arguments).await?,
         QsfsCommand::Metad(command) => metad::run(*command, cluster).await?,
         QsfsCommand::Agent(command) => agent::run(*command).await?,
@@ -375,7 +398,8 @@ pub(crate) async fn run(arguments: Cli) -> anyhow::Result<u8> {
         QsfsCommand::Recover(arguments) => recover::run(arguments, cluster).await?,
         QsfsCommand::Quota(command) => quota::run(&command).await?,
         QsfsCommand::Status(arguments) => status::run(&arguments, cluster).await?,
-        QsfsCommand::Health => return health::run(cluster).await,
+        QsfsCommand::Health { local: None } => return health::run(cluster).await,
+        QsfsCommand::Health { local: Some(data) } => return health::run_local(data).await,
         QsfsCommand::Explain { name } => explain::run(name.as_deref())?,
         QsfsCommand::Info(arguments) => info::run(&arguments).await?,
         QsfsCommand::Backend(command) => backend::run(&command, cluster).await?,

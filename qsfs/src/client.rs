@@ -72,15 +72,24 @@ pub(crate) async fn run(command: &ClientCommand, cluster: Option<&Path>) -> anyh
             token.role()
         );
     }
+    join_as_client(&token, name.clone().unwrap_or_else(host_name), &target).await?;
+    print(&format!("cluster file written to {}\n", target.display()))
+}
+
+/// Exchanges a client's token for a certificate, and writes the cluster file `target`.
+pub(crate) async fn join_as_client(
+    token: &JoinToken,
+    name: String,
+    target: &Path,
+) -> anyhow::Result<()> {
     let joiner = Joiner {
         role: Role::Client,
-        name: name.clone().unwrap_or_else(host_name),
+        name,
         location: String::new(),
         address: String::new(),
     };
-    let (identity, grant) = join(&token, joiner).await?;
+    let (identity, grant) = join(token, joiner).await?;
     // A given address may be the only way from this machine to the cluster.
     let endpoints = qsfs_proto::internal::with_given_addresses(&grant.endpoints);
-    Context::new(endpoints, identity, None).save(&target)?;
-    print(&format!("cluster file written to {}\n", target.display()))
+    Ok(Context::new(endpoints, identity, None).save(target)?)
 }

@@ -1,10 +1,11 @@
 //! `qsfs health`: print the health of the cluster in one line, with an exit code for monitoring systems.
 
+use crate::machine::{DATA_DIR, Machine};
 use crate::output::print;
 use qsfs_admin::connection::ClusterConnection;
 use qsfs_admin::status::{StatusAnswer, fetch};
 use qsfs_proto::status::StatusVerdict;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 const OK: u8 = 0;
 const WARNING: u8 = 1;
@@ -38,4 +39,36 @@ pub(crate) async fn run(cluster: Option<&Path>) -> anyhow::Result<u8> {
     let separator = if names.is_empty() { "" } else { ": " };
     print(&format!("{word}{separator}{}\n", names.join(", ")))?;
     Ok(code)
+}
+
+/// Like [`run`], for the processes of this machine alone. A container must not count as unhealthy because another
+/// machine is off.
+pub(crate) async fn run_local(data: Option<PathBuf>) -> anyhow::Result<u8> {
+    let data = data.unwrap_or_else(|| DATA_DIR.into());
+    let machine = match Machine::load(&data) {
+        Ok(Some(machine)) if machine.is_complete => machine,
+        found => {
+            let not_set_up = format!(
+                "`qsfs init` or `qsfs join` has not finished in {}",
+                data.display()
+            );
+            print(&format!(
+                "unknown: {}\n",
+                found
+                    .err()
+                    .map_or(not_set_up, |error| crate::exit::message(&error))
+            ))?;
+            return Ok(UNKNOWN);
+        }
+    };
+    let mut problems = Vec::new();
+    for service in machine.services() {
+        if let Err(error) = machine.check(service).await {
+            problems.push(format!("the {service} does not answer ({error:#})"));
+        }
+    }
+    match problems.is_empty() {
+        true => print("ok\n").map(|()| OK),
+        false => print(&format!("critical: {}\n", problems.join(", "))).map(|()| CRITICAL),
+    }
 }

@@ -13,6 +13,7 @@ use anyhow::Context as _;
 use clap::{Args, Subcommand};
 use qsfs_admin::address::{self, DaemonAddresses};
 use qsfs_admin::connection::ClusterConnection;
+use qsfs_metad::internal::has_stood_down;
 use qsfs_metad::node::datadir::DataDir;
 use qsfs_metad::state::settings::{check, check_certificate_life};
 use qsfs_metad::{BootstrapOptions, Bootstrapped, JoinOptions, NodeError, ServeOptions};
@@ -29,7 +30,7 @@ use std::time::Duration;
 use tokio::net::TcpListener;
 
 /// Port on which a node listens by default.
-const PORT: u16 = 7400;
+pub(crate) const PORT: u16 = 7400;
 
 /// Start of the output line with the path of the cluster file. Scripts rely on it.
 pub(crate) const CLUSTER_FILE_LABEL: &str = "cluster file: ";
@@ -340,6 +341,9 @@ async fn serve(
     };
     match ended {
         Err(NodeError::Full { .. } | NodeError::Rotten { .. }) if !shutdown.is_cancelled() => {
+            Err(restart_process(&data, http))
+        }
+        Err(NodeError::Removed { .. }) if has_stood_down(&data) && !shutdown.is_cancelled() => {
             Err(restart_process(&data, http))
         }
         ended => Ok(ended?),

@@ -3,6 +3,7 @@
 
 mod from_disks;
 pub(crate) mod helper;
+mod home;
 mod options;
 mod remount;
 mod replace;
@@ -20,6 +21,7 @@ use crate::units::parse_size;
 use crate::volume::rename;
 use anyhow::{Context as _, bail};
 use clap::Args;
+use home::HomeWatch;
 use nix::unistd::{Pid, setpgid};
 pub(crate) use options::ParsedOptions;
 use qsfs_admin::MountSource;
@@ -34,6 +36,7 @@ use qsfs_volume::VolumeOptions;
 use qsfs_volume::control::{Client, LimitsChange, requests};
 use qsfs_volume::error::MountError;
 use qsfs_volume::store::layout::StateDir;
+use qsfs_zstor::id::LocationName;
 use retained::SourceMount;
 use std::fs::File;
 use std::io::{BufRead, BufReader, Read, Seek, SeekFrom, Write};
@@ -47,7 +50,8 @@ use std::time::Duration;
 const NAME_CHECK_MAX: Duration = Duration::from_secs(5);
 
 /// The options that make a mount write, or that need a running mount.
-const NOT_FROM_DISKS: [&str; 8] = [
+const NOT_FROM_DISKS: [&str; 9] = [
+    "home",
     "takeover",
     "replace",
     "shared",
@@ -83,6 +87,10 @@ pub(crate) struct MountArguments {
     /// Become the writer even if another client holds the volume
     #[arg(long)]
     takeover: bool,
+    /// Write only while this location is the main home, and read otherwise. The volume is mounted again when that
+    /// changes. With --shared: write whenever the main home runs
+    #[arg(long, value_name = "LOCATION", conflicts_with_all = ["takeover", "standby"])]
+    home: Option<LocationName>,
     /// Replace the process of the running mount with this program, without unmounting; give the options of that mount
     #[arg(long)]
     replace: bool,
@@ -271,6 +279,11 @@ fn options(arguments: &MountArguments, cluster: Option<&Path>) -> anyhow::Result
     sharing(arguments)?;
     let parsed = parsed_options(arguments);
     let read_only = parsed.read_only == Some(true) || arguments.source.snapshot.is_some();
+    if arguments.home.is_some() && (read_only || parsed.allow_offline) {
+        let text = "--home lets the cluster decide whether the mount writes, so it cannot be combined with -o ro, -o \
+                    allow_offline or a snapshot";
+        return Err(CommandError::new(ErrorKind::Usage, text).into());
+    }
     if read_only && arguments.tail.standby {
         return Err(CommandError::new(
             ErrorKind::Usage,
@@ -325,10 +338,17 @@ fn mount_options(found: VolumeOptions, mount_point: &Path) -> MountOptions {
 
 /// Serves the mount. `taken_back` is the mount that this process had paused for a new process that has failed.
 async fn foreground(
-    arguments: MountArguments,
+    mut arguments: MountArguments,
     cluster: Option<&Path>,
     taken_back: Option<Arc<InheritedMount>>,
 ) -> anyhow::Result<()> {
+    let mut watch = None;
+    if let Some(home) = arguments.home.clone() {
+        let options = options(&arguments, cluster)?;
+        arguments.home = None;
+        arguments.replace |= taken_back.is_some();
+        watch = Some(HomeWatch::decide(home, &mut arguments, &options).await?);
+    }
     let options = options(&arguments, cluster)?;
     let allow_offline = parsed_options(&arguments).allow_offline;
     let volume_options = options.volume_options();
@@ -379,10 +399,28 @@ async fn foreground(
         source: &arguments.source,
         options,
         more,
-        shutdown,
+        shutdown: shutdown.child_token(),
     };
     let only_retained = parsed_options(&arguments).retained;
-    let Err(error) = mount.serve(only_retained, on_ready).await else {
+    let unmount = mount.shutdown.clone();
+    let mut serving = Box::pin(mount.serve(only_retained, on_ready));
+    let ended = match &watch {
+        None => serving.await,
+        Some(watch) => {
+            let (ended, is_outdated) = tokio::select! {
+                ended = &mut serving => (ended, false),
+                () = watch.until_outdated() => {
+                    unmount.cancel();
+                    (serving.await, true)
+                }
+            };
+            match shutdown.is_cancelled() {
+                true => ended,
+                false => watch.restart_after(ended, is_outdated).await,
+            }
+        }
+    };
+    let Err(error) = ended else {
         return Ok(());
     };
     drills.abort();
@@ -539,6 +577,7 @@ fn foreground_command(
     command.args(arguments.limits.command_line());
     command.args(arguments.takeover.then_some("--takeover"));
     command.args(arguments.replace.then_some("--replace"));
+    command.args(arguments.home.as_ref().map(|home| format!("--home={home}")));
     command.args(arguments.shared.then_some("--shared"));
     command.args(arguments.leader_async.then_some("--leader-async"));
     command.args(arguments.write_behind.then_some("--write-behind"));

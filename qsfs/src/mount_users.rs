@@ -15,6 +15,16 @@ pub(crate) struct MountUser {
     name: String,
 }
 
+impl MountUser {
+    fn of(pid: i32) -> Self {
+        let name = std::fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default();
+        Self {
+            pid,
+            name: name.trim().to_owned(),
+        }
+    }
+}
+
 impl fmt::Display for MountUser {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} (pid {})", self.name, self.pid)
@@ -67,14 +77,19 @@ pub(crate) fn find(device: Device) -> Vec<MountUser> {
                 .lines()
                 .any(|line| parse(*pid, line).is_some_and(|line| line.device == device))
     };
-    let name = |pid: i32| std::fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default();
-    pids()
-        .filter(uses)
-        .map(|pid| MountUser {
-            pid,
-            name: name(pid).trim().to_owned(),
-        })
-        .collect()
+    pids().filter(uses).map(MountUser::of).collect()
+}
+
+/// Lists the processes whose mount namespace has a mount of a volume with this device number.
+pub(crate) fn with_mount_of(device: Device) -> Vec<MountUser> {
+    let number = format!("{}:{}", device.major, device.minor);
+    let has_it = |pid: &i32| {
+        let table = std::fs::read(format!("/proc/{pid}/mountinfo")).unwrap_or_default();
+        let is_it =
+            |line: &str| line.split(' ').nth(2) == Some(&number) && line.contains(" - fuse.qsfs ");
+        String::from_utf8_lossy(&table).lines().any(is_it)
+    };
+    pids().filter(has_it).map(MountUser::of).collect()
 }
 
 /// Lists all files of the filesystem that have a shared mapping, by inode number.

@@ -3,6 +3,8 @@
 mod key;
 mod serve;
 
+pub(crate) use serve::parse_address;
+
 use clap::Subcommand;
 use qsfs_admin::connection;
 use qsfs_proto::context::Context;

@@ -12,12 +12,14 @@ use qsfs_disk::internal::give_root_files_to_owner;
 use std::fs;
 use std::io;
 use std::os::unix::fs::{MetadataExt as _, lchown};
+use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 
 const NAME: &str = "qsfs";
 /// This directory keeps its owner, because it belongs to the filesystem of a disk.
 const LOST_AND_FOUND: &str = "lost+found";
 
+#[derive(Clone)]
 pub(crate) struct ServiceUser(User);
 
 impl ServiceUser {
@@ -26,6 +28,17 @@ impl ServiceUser {
         let is_service = data == Path::new(DATA_DIR) && crate::daemon::has_systemd();
         let user = (is_service && geteuid().is_root()).then(|| User::from_name(NAME));
         user?.ok()?.map(Self)
+    }
+
+    /// Returns the user of the services, or `None` unless root sets up a machine with the usual data directory.
+    pub(crate) fn for_machine(data: &Path) -> Option<Self> {
+        let is_usual = data == Path::new(crate::machine::DATA_DIR) && geteuid().is_root();
+        is_usual.then(|| User::from_name(NAME))?.ok()?.map(Self)
+    }
+
+    /// Makes a child process run as this user.
+    pub(crate) fn apply_to(&self, command: &mut std::process::Command) {
+        command.uid(self.0.uid.as_raw()).gid(self.0.gid.as_raw());
     }
 
     /// Returns the user of the service for an agent that is set up. The agent of an older installation belongs to root.

@@ -3,16 +3,16 @@
 use crate::output::{TextTable, print, print_json};
 use crate::units;
 use crate::volume_access::VolumeAccess;
-use anyhow::bail;
+use anyhow::{Context as _, bail};
 use clap::Subcommand;
 use qsfs_admin::internal::ParseError;
 use qsfs_fs::filesystem::FsError;
-use qsfs_fs::filesystem::snapshots::SNAPSHOTS_NAME;
+use qsfs_fs::filesystem::snapshots::{BY_DATE_NAME, SNAPSHOTS_NAME};
 use qsfs_volume::control::{
     ChangeKind, ChangedPath, KeepRule, SnapshotAction, Snapshots, SpaceReport, requests,
 };
 use qsfs_volume::session::{Session, snapshot_error};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum SnapshotCommand {
@@ -81,6 +81,10 @@ pub(crate) enum SnapshotCommand {
         /// Use this name instead of .snapshots, if your own files need that name. It must begin with a dot
         #[arg(long)]
         name: Option<String>,
+        /// Also show the snapshots by their local dates, under this visible name, such as "Earlier versions". It is a
+        /// symlink in the root of the volume, or in the directory that is given as VOLUME
+        #[arg(long, value_name = "NAME", value_parser = parse_visible_name)]
+        show: Option<String>,
     },
     /// Show or set which snapshots are made and kept automatically
     Schedule {
@@ -120,6 +124,15 @@ pub(crate) fn parse_keep(text: &str) -> Result<KeepRule, ParseError> {
         *count = number;
     }
     Ok(rule)
+}
+
+fn parse_visible_name(text: &str) -> Result<String, ParseError> {
+    match text.trim() {
+        name if name.is_empty() || name.starts_with('.') || name.contains('/') => Err(
+            ParseError::new("write a name without a slash that does not begin with a dot"),
+        ),
+        name => Ok(name.to_owned()),
+    }
 }
 
 fn keep_text(rule: &KeepRule) -> String {
@@ -186,6 +199,33 @@ impl VolumeAccess {
             return Ok(self.open(cluster, true, command).await??);
         };
         Ok(client.call(requests::Space).await?)
+    }
+
+    /// Creates the symlink `visible` to the list by date in the hidden directory `hidden`, unless it exists.
+    async fn link_dates(
+        &self,
+        cluster: Option<&Path>,
+        visible: &str,
+        hidden: &str,
+    ) -> anyhow::Result<()> {
+        let name = self.name();
+        let mount = crate::volume_access::mount_of(Path::new(&*name), cluster).await?;
+        let mount = mount.with_context(|| format!("mount volume {name} on this machine first"))?;
+        let dir = match name.contains('/') || name == "." || name == ".." {
+            true => PathBuf::from(&*name),
+            false => mount.call(requests::Report).await?.mountpoint,
+        };
+        let link = dir.join(visible);
+        let target = Path::new(hidden).join(BY_DATE_NAME);
+        // The hidden directory may have been renamed since the link was made.
+        if link
+            .read_link()
+            .is_ok_and(|former| former.ends_with(BY_DATE_NAME))
+        {
+            std::fs::remove_file(&link).with_context(|| format!("replacing {}", link.display()))?;
+        }
+        std::os::unix::fs::symlink(target, &link)
+            .with_context(|| format!("creating {}", link.display()))
     }
 
     async fn restore(&self, cluster: Option<&Path>, name: &str, apply: bool) -> anyhow::Result<()> {
@@ -261,15 +301,15 @@ pub(crate) async fn run(command: &SnapshotCommand, cluster: Option<&Path>) -> an
                 .await?;
             Ok(())
         }
-        SnapshotCommand::Directory { volume, name } => {
+        SnapshotCommand::Directory { volume, name, show } => {
             let rename = |name| SnapshotAction::NameDirectory { name };
             let action = name.clone().map_or(SnapshotAction::List, rename);
             let name = volume.ask(cluster, action).await?.directory;
             let name = name.unwrap_or_else(|| String::from_utf8_lossy(SNAPSHOTS_NAME).into_owned());
-            print(&format!(
-                "{name}
-"
-            ))
+            if let Some(visible) = show {
+                volume.link_dates(cluster, visible, &name).await?;
+            }
+            print(&format!("{name}\n"))
         }
         SnapshotCommand::Schedule { volume, keep } => {
             let action = keep.map_or(SnapshotAction::List, |rule| SnapshotAction::Keep { rule });

@@ -210,6 +210,11 @@ fn volume_lines(volume: &VolumeStatus) -> String {
     );
     let left = volume.may_still_fail.unwrap_or(volume.loss_budget);
     let _ = write!(text, "\n  may still fail: {}", losses(left));
+    for sentence in [&volume.survives, &volume.advice] {
+        if !sentence.is_empty() {
+            let _ = write!(text, "\n  {}", printable(sentence));
+        }
+    }
     for limit in &volume.limited_by {
         let _ = write!(text, "\n  limit: {}", printable(limit));
     }
@@ -221,6 +226,13 @@ fn volume_lines(volume: &VolumeStatus) -> String {
         );
     }
     let _ = write!(text, "\n  at risk: {}", at_risk(volume));
+    if volume.snapshot_bytes > 0 {
+        let _ = write!(
+            text,
+            "\n  snapshots hold: {}",
+            units::bytes(volume.snapshot_bytes)
+        );
+    }
     if let Some(upload) = volume.upload {
         let _ = write!(text, "\n  upload: {upload}");
     }

@@ -1,6 +1,7 @@
 //! `qsfs umount`: push all changes, then unmount. A mount that is in use stays mounted.
 
 pub(crate) mod helper;
+mod other_namespaces;
 
 use crate::control::call_with_progress;
 use crate::exit::CommandError;
@@ -55,6 +56,7 @@ pub(crate) async fn run(arguments: &UmountArguments) -> anyhow::Result<()> {
     let mounted = MountedVolume::find(&found.root)
         .with_context(|| format!("{} is not mounted any more", found.root.display()))?;
     check_not_in_use(&found.root)?;
+    let device = Device::of(&found.root)?;
     let client = Client::new(found.socket.clone());
     match tokio::time::timeout_at(deadline.at, client.call(requests::Report)).await {
         // The kernel has nothing of a shared mount that no process uses, and a blocked one would not answer.
@@ -65,7 +67,7 @@ pub(crate) async fn run(arguments: &UmountArguments) -> anyhow::Result<()> {
     }
     let timeout_ms = deadline.timeout_ms();
     match call_with_progress("pushing", &client, requests::Unmount { timeout_ms }).await {
-        Ok(()) => wait_until_ended(&mounted, &found.socket, timeout_ms.is_none()).await,
+        Ok(()) => wait_until_ended((&mounted, device), &found.socket, timeout_ms.is_none()).await,
         // A process opened the mount during the push.
         Err(ControlError::Refused { code, .. }) if code == BUSY => {
             check_not_in_use(&found.root)?;
@@ -79,7 +81,7 @@ pub(crate) async fn run(arguments: &UmountArguments) -> anyhow::Result<()> {
         }
         // After the unmount, the process may exit before it answers.
         Err(ControlError::Unreachable { .. }) if !mounted.is_there() => {
-            wait_until_ended(&mounted, &found.socket, timeout_ms.is_none()).await
+            wait_until_ended((&mounted, device), &found.socket, timeout_ms.is_none()).await
         }
         Err(error) => Err(error.into()),
     }
@@ -154,13 +156,18 @@ async fn unpushed_error(client: &Client, error: ControlError) -> anyhow::Error {
 /// The mount may first push a checkpoint or copies of compaction that it has made meanwhile. With `finish_slow_push`,
 /// the time for that is not limited while bytes move.
 async fn wait_until_ended(
-    mounted: &MountedVolume,
+    (mounted, device): (&MountedVolume, Device),
     socket: &Path,
     finish_slow_push: bool,
 ) -> anyhow::Result<()> {
     let client = Client::new(socket.to_owned());
     let mut deadline = Instant::now() + END_TIMEOUT;
+    let mut is_unmounted = false;
     while mounted.is_there() || socket.exists() {
+        if !is_unmounted && !mounted.is_there() {
+            is_unmounted = true;
+            other_namespaces::release(mounted, device, socket).await;
+        }
         // Most mounts end at once, and need not be asked.
         let is_half_over = Instant::now() + END_TIMEOUT / 2 >= deadline;
         if finish_slow_push && is_half_over && is_pushing(&client, deadline).await {

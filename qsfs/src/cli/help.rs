@@ -17,7 +17,8 @@ const GROUPS: [(&str, &[&str]); 7] = [
     (
         "Setting up",
         &[
-            "dev", "metad", "agent", "client", "token", "backend", "location",
+            "init", "join", "move", "dev", "metad", "agent", "client", "token", "backend",
+            "location",
         ],
     ),
     (
@@ -35,7 +36,7 @@ const GROUPS: [(&str, &[&str]); 7] = [
     (
         "Checks and recovery",
         &[
-            "fsck", "drill", "history", "heal", "scrub", "extract", "recover",
+            "fsck", "drill", "history", "heal", "scrub", "takeover", "extract", "recover",
         ],
     ),
     ("Keys and certificates", &["key", "certificate"]),

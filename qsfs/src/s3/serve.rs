@@ -83,7 +83,7 @@ enum GatewayDurability {
     Local,
 }
 
-fn parse_address(text: &str) -> Result<SocketAddr, ParseError> {
+pub(crate) fn parse_address(text: &str) -> Result<SocketAddr, ParseError> {
     match text
         .to_lowercase()
         .replace("localhost:", "127.0.0.1:")

@@ -20,6 +20,8 @@ const LINES: usize = 23;
 const TABLE_LINES_MIN: usize = 6;
 /// Number of reasons that are shown for what may still fail.
 const LIMITS_MAX: usize = 3;
+/// Number of volumes for which each kind of sentence is shown.
+const SENTENCES_MAX: usize = 2;
 /// What the further lines of a wrapped text begin with.
 const INDENT: &str = "    ";
 /// Lines for followers, shared mounts and their locks together.
@@ -100,10 +102,21 @@ pub(super) fn render(status: &Status, circumstances: &Circumstances) -> String {
         false => usize::MAX,
     };
     let findings = findings(&status.findings, finding_lines);
-    let room = room.saturating_sub(findings.len()).max(table_lines);
+    let room = room.saturating_sub(findings.len());
+    // On a terminal, findings and tables matter more than these sentences.
+    let mut sentences = sentences(&status.volumes);
+    if circumstances.is_terminal && sentences.len() + table_lines > room {
+        sentences.clear();
+    }
+    let room = match circumstances.is_terminal {
+        true => room.saturating_sub(sentences.len()),
+        false => room,
+    };
+    let room = room.max(table_lines);
     let mut volumes = limit(volumes, room.saturating_sub(locations.len()).max(room / 2));
     let locations = limit(locations, room - volumes.len());
     volumes.extend(limits);
+    volumes.extend(sentences);
     let mut lines = vec![coloured(&cut(&verdict, COLUMNS), status.verdict)];
     lines.extend(findings);
     lines.extend(
@@ -155,6 +168,28 @@ fn findings(findings: &[Finding], room: usize) -> Vec<String> {
         lines.extend(wrapped.iter().map(|line| coloured(line, finding.severity)));
     }
     lines
+}
+
+/// What the files survive, and the advice for a better policy. A sentence names its volume only if volumes differ.
+fn sentences(volumes: &[VolumeStatus]) -> Vec<String> {
+    let are_alike = volumes
+        .iter()
+        .all(|volume| volume.survives == volumes[0].survives);
+    let survives = volumes.iter().map(|volume| match are_alike {
+        true => volume.survives.clone(),
+        false => format!("{}: {}", volume.name, volume.survives),
+    });
+    let survives = survives.take(if are_alike { 1 } else { usize::MAX });
+    let advice = volumes.iter().map(|volume| volume.advice.clone());
+    let texts = [survives.collect::<Vec<_>>(), advice.collect()].map(|mut texts| {
+        texts.retain(|text| !text.is_empty());
+        limit(texts, SENTENCES_MAX)
+    });
+    texts
+        .iter()
+        .flatten()
+        .flat_map(|text| wrap("", text))
+        .collect()
 }
 
 /// The reasons why less may fail than the shards survive. Most volumes have the same reasons.

@@ -2,7 +2,9 @@
 //!
 //! It returns when the last changes are pushed. At a shutdown, systemd waits for that before it stops the network.
 
+use super::other_namespaces;
 use crate::exit;
+use crate::mount_users::Device;
 use crate::write_back::run_until;
 use anyhow::{Context as _, anyhow};
 use clap::Parser;
@@ -23,8 +25,8 @@ use tokio::time::Instant;
 const FAILURE: u8 = 32;
 /// Time for the mount to say where its socket is.
 const ANSWER_MAX: Duration = Duration::from_secs(10);
-/// Time for the process of the mount to release the lease and end. That process keeps running while another mount
-/// namespace has a copy of the mount.
+/// Time for the process of the mount to release the lease and end. That process keeps running while a program in
+/// another mount namespace uses the volume.
 const END_MAX: Duration = Duration::from_secs(5);
 /// Time between two progress lines.
 const SHOW_EVERY: Duration = Duration::from_secs(5);
@@ -88,7 +90,7 @@ impl UmountHelperArguments {
 
     /// Finds the mount whose push to wait for. Returns `None` if the options ask not to wait, or if the mount is dead,
     /// hangs or belongs to another user.
-    async fn find_mount(&self) -> Option<(MountedVolume, MountLocation)> {
+    async fn find_mount(&self) -> Option<(MountedVolume, Device, MountLocation)> {
         if self.force || self.lazy || self.namespace.is_some() {
             return None;
         }
@@ -96,7 +98,8 @@ impl UmountHelperArguments {
         let find = move || {
             let volume = MountedVolume::find(&dir)?;
             let found = control::find(&dir).ok()?;
-            (found.root == volume.path()).then_some((volume, found))
+            let device = Device::of(&dir).ok()?;
+            (found.root == volume.path()).then_some((volume, device, found))
         };
         run_until(&self.dir, Instant::now() + ANSWER_MAX, find)
             .await
@@ -109,7 +112,7 @@ pub(crate) async fn run(arguments: &UmountHelperArguments) -> anyhow::Result<u8>
     let mount = arguments.find_mount().await;
     // The unmount comes first, so that nothing is written after the push.
     let code = arguments.unmount().await?;
-    let Some((volume, found)) = mount else {
+    let Some((volume, device, found)) = mount else {
         return Ok(code);
     };
     // On a terminal, report at once that the mount is busy. A shutdown continues even if the unmount fails, so without
@@ -118,6 +121,7 @@ pub(crate) async fn run(arguments: &UmountHelperArguments) -> anyhow::Result<u8>
         return Ok(code);
     }
     let pushed = push(&found).await;
+    other_namespaces::release(&volume, device, &found.socket).await;
     let deadline = Instant::now() + END_MAX;
     while found.socket.exists() && !volume.is_mounted_anywhere() && Instant::now() < deadline {
         tokio::time::sleep(Duration::from_millis(20)).await;

@@ -88,7 +88,9 @@ pub(crate) async fn follow_source(
     if has_expired || (dirs.is_empty() && beside(&saved_kit).is_empty()) {
         return Ok(named);
     }
-    let client = context.client(ClientId::random(&mut os_rng()))?;
+    let client = context
+        .client(ClientId::random(&mut os_rng()))?
+        .reading_copies();
     let volume = if named.exists() {
         // If the lookup fails, use the existing directory. The mount checks which volume it belongs to, and explains
         // errors better.

@@ -1,0 +1,26 @@
+//! `qsfs init` and `qsfs join`: set up a whole machine with one command.
+//!
+//! Both commands first decide what the machine becomes, and save that as a [`Machine`]. Then they take the steps of
+//! the commands `metad`, `agent`, `client`, `volume` and `mount` in order. Each step first looks whether it has been
+//! taken, so the same command continues after an interruption, and only starts the processes of a finished machine.
+
+mod arguments;
+mod checks;
+mod disks;
+mod file;
+mod init;
+mod join;
+mod questions;
+mod services;
+mod setup;
+mod supervisor;
+mod systemd;
+
+pub(crate) use arguments::{InitArguments, JoinArguments};
+pub(crate) use file::Machine;
+pub(crate) use init::run as init;
+pub(crate) use join::run as join;
+pub(crate) use services::StoppedMetad;
+
+/// The directory with the data of the packaged services.
+pub(crate) const DATA_DIR: &str = "/var/lib/qsfs";

@@ -1,0 +1,167 @@
+//! `machine.toml`: what `qsfs init` or `qsfs join` has decided for this machine.
+
+use anyhow::Context as _;
+use clap::ValueEnum;
+use qsfs_admin::address::{self, DaemonAddresses};
+use qsfs_disk::atomic_file::{self, FileMode};
+use qsfs_zstor::id::{LocationName, VolumeName};
+use serde::{Deserialize, Serialize};
+use std::io::ErrorKind;
+use std::net::{IpAddr, SocketAddr};
+use std::path::{Path, PathBuf};
+
+const FILE_NAME: &str = "machine.toml";
+
+/// The roles and places of a machine.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Machine {
+    /// The directory of the file. The metadata node and the agent have their own directories in it.
+    #[serde(skip)]
+    pub(super) data: PathBuf,
+    /// Whether every step has been taken.
+    pub(crate) is_complete: bool,
+    /// Whether the machine has created its cluster, instead of joining one.
+    pub(super) is_first: bool,
+    pub(super) name: String,
+    pub(super) location: Option<LocationName>,
+    pub(super) listen: Option<IpAddr>,
+    /// The host name or IP address at which others reach the machine.
+    pub(super) advertise: Option<String>,
+    /// The port of the metadata node, if it is not the usual one.
+    pub(super) port: Option<u16>,
+    pub(super) has_metad: bool,
+    pub(super) volume: Option<VolumeName>,
+    /// Where `qsfs init` writes the recovery kit.
+    pub(super) kit: Option<PathBuf>,
+    pub(super) mount: Option<PathBuf>,
+    pub(super) mount_as: Option<MountMode>,
+    pub(super) s3: Option<SocketAddr>,
+    pub(super) backends: Vec<PlannedBackend>,
+}
+
+/// A backend, and the disk that the user has given for it.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub(super) struct PlannedBackend {
+    pub(super) disk: PathBuf,
+    pub(super) dir: PathBuf,
+    pub(super) capacity_bytes: u64,
+    /// Whether the agent has the backend.
+    pub(super) is_added: bool,
+}
+
+/// How a machine mounts its volume.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(super) enum MountMode {
+    /// Writable while this location is the main home, and read-only otherwise
+    Home,
+    /// Read-only
+    Reader,
+    /// The only writer of the volume
+    Writer,
+    /// Writable together with other machines, which must all mount in this way
+    Shared,
+}
+
+impl Machine {
+    /// Reads the file of a data directory, if it has one.
+    pub(crate) fn load(data: &Path) -> anyhow::Result<Option<Self>> {
+        let path = data.join(FILE_NAME);
+        let failed = || format!("reading {}", path.display());
+        let bytes = match std::fs::read(&path) {
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+            read => read.with_context(failed)?,
+        };
+        let saved: Self = toml::from_str(&qsfs_proto::text::decode(&bytes)).with_context(failed)?;
+        Ok(Some(Self {
+            data: data.to_owned(),
+            ..saved
+        }))
+    }
+
+    pub(super) fn save(&self) -> anyhow::Result<()> {
+        let text = format!(
+            "# Written by `qsfs init` or `qsfs join`. To change it, repeat that command.\n{}",
+            toml::to_string(self)?
+        );
+        Ok(atomic_file::replace(
+            &self.data.join(FILE_NAME),
+            text.as_bytes(),
+            FileMode::Private,
+        )?)
+    }
+
+    pub(super) fn metad_dir(&self) -> PathBuf {
+        self.data.join("metad")
+    }
+
+    pub(super) fn agent_dir(&self) -> PathBuf {
+        self.data.join("agent")
+    }
+
+    /// The directory of a gateway that runs without systemd.
+    pub(super) fn gateway_dir(&self) -> PathBuf {
+        self.data.join("s3")
+    }
+
+    /// The file with the keys of a join whose outcome is not known yet.
+    pub(super) fn join_keys(&self) -> PathBuf {
+        self.data.join("join-keys")
+    }
+
+    pub(super) fn metad_exists(&self) -> bool {
+        self.metad_dir().join("node.toml").exists()
+    }
+
+    /// Whether the agent has a certificate, even if it does not have its backends yet.
+    pub(super) fn agent_exists(&self) -> bool {
+        let identity = self.agent_dir().join(qsfs_admin::internal::IDENTITY_DIR);
+        identity.join(qsfs_proto::identity::CERT_FILE).exists()
+    }
+
+    /// Whether a cluster knows, or may know, this machine as a node. Its name and its addresses are then fixed.
+    pub(super) fn is_node(&self) -> bool {
+        self.metad_exists()
+            || self.agent_exists()
+            || (self.join_keys().exists() && self.location.is_some())
+    }
+
+    pub(crate) fn mount_point(&self) -> Option<&Path> {
+        self.mount.as_deref()
+    }
+
+    /// Whether the mount becomes the writer when this location becomes the main home.
+    pub(crate) fn mount_follows_home(&self) -> bool {
+        self.has_metad && matches!(self.mount_as, Some(MountMode::Home | MountMode::Shared))
+    }
+
+    pub(super) fn location(&self) -> anyhow::Result<&LocationName> {
+        let advice = "say where this machine stands, such as --location home";
+        self.location.as_ref().context(advice)
+    }
+
+    pub(super) fn metad_addresses(&self) -> DaemonAddresses {
+        self.addresses(self.port.unwrap_or(crate::metad::PORT))
+    }
+
+    pub(super) fn agent_addresses(&self) -> DaemonAddresses {
+        let distance = crate::agent::PORT - crate::metad::PORT;
+        self.addresses(self.port.map_or(crate::agent::PORT, |port| port + distance))
+    }
+
+    fn addresses(&self, port: u16) -> DaemonAddresses {
+        let advertise = self
+            .advertise
+            .as_ref()
+            .map(|host| match host.parse::<IpAddr>() {
+                Ok(ip) => SocketAddr::new(ip, port).to_string(),
+                Err(_) => format!("{host}:{port}"),
+            });
+        address::complete(
+            (self.listen.map(|ip| SocketAddr::new(ip, port)), port),
+            advertise,
+            None,
+        )
+    }
+}

@@ -1,0 +1,241 @@
+//! `qsfs join`: add this machine to a cluster.
+//!
+//! A machine with disks runs an agent. It also runs a metadata node if it is the first machine of the second or the
+//! third location. A machine without disks is a client. Any machine with a kit mounts its volume.
+
+use super::arguments::{JoinArguments, choose_address};
+use super::setup::Setup;
+use super::{checks, questions};
+use crate::output::notice;
+use anyhow::{Context as _, bail, ensure};
+use qsfs_metad::JoinOptions;
+use qsfs_proto::api::Role;
+use qsfs_proto::context::Context;
+use qsfs_proto::internal::with_given_addresses;
+use qsfs_proto::token::JoinToken;
+use qsfs_volume::kit::RecoveryKit;
+use std::path::Path;
+
+/// A majority of nodes at this many locations survives the loss of one. Further nodes would only slow it down.
+const METAD_LOCATIONS: usize = 3;
+
+pub(crate) async fn run(arguments: JoinArguments, cluster: Option<&Path>) -> anyhow::Result<()> {
+    let mut setup = Setup::open(&arguments.machine, false, cluster).await?;
+    let token = read_token(&setup, &arguments)?;
+    setup.machine.has_metad |= arguments.voter && !setup.machine.is_node();
+    arguments.machine.apply_place(&mut setup.machine)?;
+    let kit = read_kit(&mut setup, &arguments)?;
+    check_one_cluster(&setup, token.as_ref(), kit.as_ref())?;
+    decide_roles(&mut setup, token.as_ref(), arguments.voter).await?;
+    let may_write = kit
+        .as_ref()
+        .is_none_or(|kit| !kit.identity.peer().is_read_only());
+    arguments
+        .machine
+        .apply_mount(&mut setup.machine, may_write)?;
+    let steps = async |setup: &mut Setup| {
+        let in_role = |role| token.as_ref().map(|token| token.for_role(role));
+        if setup.machine.has_metad {
+            if !setup.machine.metad_exists() {
+                join_metad(
+                    setup,
+                    token
+                        .as_ref()
+                        .context("repeat the command with its token")?,
+                )
+                .await?;
+            }
+            setup.start_metad().await?;
+        }
+        setup
+            .start_agent(in_role(Role::Agent).map(|token| token.to_string()))
+            .await?;
+        if setup.machine.has_metad {
+            setup.wait_for_backends(&setup.admin()?).await?;
+        }
+        let Some(kit) = &kit else { return Ok(()) };
+        let file = setup.cluster_file()?;
+        match in_role(Role::Client).filter(|_| !setup.machine.agent_exists()) {
+            _ if file.exists() => {}
+            Some(token) => {
+                setup
+                    .using_token(crate::client::join_as_client(
+                        &token,
+                        setup.machine.name.clone(),
+                        &file,
+                    ))
+                    .await?
+            }
+            None => Context::new(
+                with_given_addresses(&kit.endpoints),
+                kit.identity.clone(),
+                None,
+            )
+            .save(&file)?,
+        }
+        setup.start_volume(kit).await
+    };
+    setup.run(steps).await
+}
+
+fn read_token(setup: &Setup, arguments: &JoinArguments) -> anyhow::Result<Option<JoinToken>> {
+    let given = match &arguments.token_file {
+        // The file of a used token may be gone when a container starts again.
+        Some(file) if setup.machine.is_node() && !file.exists() => None,
+        Some(file) => Some(crate::token::read_file(file)?),
+        None => arguments
+            .token
+            .clone()
+            .filter(|text| !text.trim().is_empty()),
+    };
+    match given {
+        Some(text) => Ok(Some(text.parse()?)),
+        None if setup.machine.is_node() || setup.machine.is_complete || arguments.kit.is_some() => {
+            Ok(None)
+        }
+        None => questions::ask(
+            "Which token has the previous machine printed? Press Enter if you only have a kit",
+        ),
+    }
+}
+
+/// Returns the kit that the user gives, or else the one that an earlier run has saved, and notes its volume.
+fn read_kit(setup: &mut Setup, arguments: &JoinArguments) -> anyhow::Result<Option<RecoveryKit>> {
+    let saved = Context::load(&setup.cluster_file()?)
+        .ok()
+        .and_then(|context| setup.saved_kit(&context).ok());
+    let saved = saved.filter(|path| path.exists());
+    // The owner may have taken the kit away after the first run.
+    let given = arguments
+        .kit
+        .as_ref()
+        .filter(|path| path.exists() || saved.is_none());
+    let kit = match given.or(saved.as_ref()) {
+        Some(path) => Some(RecoveryKit::load(path)?),
+        None if setup.machine.is_complete => None,
+        None => questions::ask_with(
+            "Where is the recovery kit of the volume? Press Enter if this machine shall not read the files",
+            |path| RecoveryKit::load(Path::new(path)),
+        )?,
+    };
+    let machine = &mut setup.machine;
+    match &kit {
+        Some(kit) if saved.is_some() && machine.volume.as_ref() != Some(&kit.volume) => bail!(
+            "this machine was set up with the volume {}; mount {} with `qsfs mount`, or with a service of its own",
+            machine.volume_name(),
+            kit.volume
+        ),
+        Some(kit) => machine.volume = Some(kit.volume.clone()),
+        None if machine.is_complete => {}
+        None => ensure!(
+            machine.volume.is_none(),
+            "repeat the command with --kit, for the volume {}",
+            machine.volume_name()
+        ),
+    }
+    Ok(kit)
+}
+
+fn check_one_cluster(
+    setup: &Setup,
+    token: Option<&JoinToken>,
+    kit: Option<&RecoveryKit>,
+) -> anyhow::Result<()> {
+    let of_token = token.map(JoinToken::cluster);
+    let of_kit = kit.map(|kit| kit.cluster);
+    ensure!(
+        of_token.zip(of_kit).is_none_or(|(token, kit)| token == kit),
+        "the token and the kit belong to different clusters"
+    );
+    let file = setup.cluster_file()?;
+    if let (Some(cluster), true) = (of_token.or(of_kit), file.exists()) {
+        ensure!(
+            Context::load(&file)?.cluster() == cluster,
+            "{} belongs to another cluster; move it away, or give another file with --cluster FILE",
+            file.display()
+        );
+    }
+    Ok(())
+}
+
+/// Decides whether the machine gets a metadata node, and checks all that can be checked before the token is used.
+async fn decide_roles(
+    setup: &mut Setup,
+    token: Option<&JoinToken>,
+    wants_vote: bool,
+) -> anyhow::Result<()> {
+    let has_used_token = setup.machine.join_keys().exists() || setup.cluster_file()?.exists();
+    let machine = &mut setup.machine;
+    if machine.is_node() {
+        return Ok(());
+    }
+    let is_client = machine.backends.is_empty() && !wants_vote;
+    machine.has_metad = false;
+    ensure!(
+        !is_client || machine.volume.is_some(),
+        "this machine would have nothing to do; give its disks with --disk DIR, or a recovery kit with --kit FILE"
+    );
+    let token = match token {
+        _ if is_client && has_used_token => return Ok(()),
+        None if is_client => return checks::own_clock(),
+        None => bail!(
+            "a machine with disks needs a token; `qsfs token create --role metad` on a server makes one"
+        ),
+        Some(token) => token,
+    };
+    let role = if is_client { Role::Client } else { Role::Agent };
+    ensure!(
+        token.role() == Role::Metad || (token.role() == role && !wants_vote),
+        "this token is only for the role {}; `qsfs token create --role metad` makes one for any machine",
+        token.role()
+    );
+    let location = (!is_client)
+        .then(|| machine.location().map(ToString::to_string))
+        .transpose()?;
+    let cluster = checks::token_and_clock(token).await?;
+    let Some(location) = location else {
+        return Ok(());
+    };
+    let is_new = !cluster.locations.contains(&location);
+    if let Some(similar) = cluster
+        .locations
+        .iter()
+        .find(|known| is_new && known.eq_ignore_ascii_case(&location))
+    {
+        bail!(
+            "the cluster has the location {similar}; write it in the same way, or choose a clearly different name"
+        );
+    }
+    ensure!(
+        is_new || !wants_vote,
+        "{location} has a metadata node already, and a vote only helps at another location"
+    );
+    let needs_metad = is_new && (wants_vote || cluster.locations.len() < METAD_LOCATIONS);
+    machine.has_metad = needs_metad && token.role() == Role::Metad;
+    if needs_metad && !machine.has_metad {
+        notice(&format!(
+            "{location} gets no metadata node, because this token is only for an agent"
+        ));
+    }
+    choose_address(machine, Some(&token.to_string()))?;
+    checks::ports(machine, token).await
+}
+
+async fn join_metad(setup: &Setup, token: &JoinToken) -> anyhow::Result<()> {
+    let machine = &setup.machine;
+    let addresses = machine.metad_addresses();
+    let options = JoinOptions {
+        token: token.to_string(),
+        name: machine
+            .name
+            .parse()
+            .context("give this machine a name with --name")?,
+        location: machine.location()?.clone(),
+        listen: addresses.listen.to_string(),
+        advertise: addresses.advertise,
+        data: machine.metad_dir(),
+    };
+    setup
+        .using_token(async { Ok(qsfs_metad::join(options).await.map(drop)?) })
+        .await
+}

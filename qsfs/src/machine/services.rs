@@ -1,0 +1,179 @@
+//! The processes of a machine, whether systemd or the [supervisor](super::supervisor) runs them.
+
+use super::file::{Machine, MountMode};
+use super::{DATA_DIR, supervisor, systemd};
+use crate::write_back::run_until;
+use anyhow::{Context as _, ensure};
+use qsfs_admin::cluster_file;
+use qsfs_fuse_client::fuse::MountedVolume;
+use qsfs_metad::node::datadir::DataDir;
+use qsfs_proto::client::{MetadClient, Timing};
+use qsfs_volume::control::{Client, requests};
+use qsfs_zstor::id::ClientId;
+use qsfs_zstor::random::os_rng;
+use std::fmt;
+use std::fs::File;
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::path::Path;
+use std::time::Duration;
+use tokio::time::{Instant, sleep, timeout};
+
+/// Time for a process of this machine to answer.
+const ANSWER_DEADLINE: Duration = Duration::from_secs(10);
+/// Time for a metadata node to stop.
+const STOP_DEADLINE: Duration = Duration::from_secs(60);
+
+/// A process of a machine.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Service {
+    Metad,
+    Agent,
+    Mount,
+    Gateway,
+}
+
+impl fmt::Display for Service {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Metad => "metadata node",
+            Self::Agent => "agent",
+            Self::Mount => "mount",
+            Self::Gateway => "gateway",
+        })
+    }
+}
+
+/// The address at which this machine reaches its own listener.
+fn local(listen: SocketAddr) -> SocketAddr {
+    match listen {
+        _ if !listen.ip().is_unspecified() => listen,
+        SocketAddr::V4(_) => (Ipv4Addr::LOCALHOST, listen.port()).into(),
+        SocketAddr::V6(_) => (Ipv6Addr::LOCALHOST, listen.port()).into(),
+    }
+}
+
+impl Machine {
+    /// The processes of the machine, in the order in which they start. They stop in the reverse order.
+    pub(crate) fn services(&self) -> Vec<Service> {
+        let all = [
+            (self.has_metad, Service::Metad),
+            (!self.backends.is_empty(), Service::Agent),
+            (self.mount.is_some(), Service::Mount),
+            (self.s3.is_some(), Service::Gateway),
+        ];
+        all.into_iter()
+            .filter_map(|(has, service)| has.then_some(service))
+            .collect()
+    }
+
+    pub(super) fn volume_name(&self) -> &str {
+        self.volume.as_ref().map_or("", |name| name.as_str())
+    }
+
+    /// The options of `qsfs mount`. Other users may use the mount of root, as they may use any other disk.
+    pub(super) fn mount_options(&self) -> Vec<String> {
+        let home = self
+            .location
+            .as_ref()
+            .map(|location| format!("--home={location}"));
+        let mut options: Vec<String> = match self.mount_as.unwrap_or(MountMode::Reader) {
+            MountMode::Home => home.into_iter().collect(),
+            MountMode::Reader => vec!["-o".into(), "ro".into()],
+            MountMode::Writer => Vec::new(),
+            MountMode::Shared => home
+                .filter(|_| self.has_metad)
+                .into_iter()
+                .chain(["--shared".into()])
+                .collect(),
+        };
+        if nix::unistd::geteuid().is_root() {
+            options.extend(["-o".into(), "allow_other".into()]);
+        }
+        options
+    }
+
+    /// Checks that a process runs and answers. It does not depend on any other machine.
+    pub(crate) async fn check(&self, service: Service) -> anyhow::Result<()> {
+        let asked = async {
+            match service {
+                Service::Metad => self.check_metad().await,
+                Service::Agent => Ok(qsfs_agent::control::ping(&self.agent_dir()).await?),
+                Service::Mount => self.check_mount().await,
+                Service::Gateway => {
+                    let address = local(self.s3.context("there is no gateway")?);
+                    Ok(tokio::net::TcpStream::connect(address).await.map(drop)?)
+                }
+            }
+        };
+        timeout(ANSWER_DEADLINE, asked).await.context("it hangs")?
+    }
+
+    async fn check_metad(&self) -> anyhow::Result<()> {
+        let (node, ..) = DataDir::read(&self.metad_dir())?;
+        let address = node
+            .listen
+            .parse()
+            .map_or(node.listen, |listen| local(listen).to_string());
+        let admin = cluster_file::local_admin(&self.metad_dir())?;
+        let timing = Timing {
+            read: ANSWER_DEADLINE / 2,
+            ..Timing::default()
+        };
+        let client = MetadClient::with_timing(
+            vec![address],
+            admin.identity(),
+            ClientId::random(&mut os_rng()),
+            timing,
+        )?;
+        Ok(client.stale().homes().await.map(drop)?)
+    }
+
+    async fn check_mount(&self) -> anyhow::Result<()> {
+        let dir = self.mount.clone().context("there is no mount")?;
+        let asked = dir.clone();
+        let find = move || {
+            ensure!(
+                MountedVolume::find(&asked).is_some(),
+                "nothing is mounted at {}",
+                asked.display()
+            );
+            Ok(Client::find(&asked)?)
+        };
+        let client = run_until(&dir, Instant::now() + ANSWER_DEADLINE, find).await??;
+        Ok(client.call(requests::Report).await.map(drop)?)
+    }
+}
+
+/// The metadata node of this machine, while it is kept from running.
+pub(crate) enum StoppedMetad {
+    BySystemd,
+    /// The supervisor, if there is one, starts the node again when this file is closed.
+    ByLock(#[expect(dead_code, reason = "only its lock matters")] File),
+}
+
+impl StoppedMetad {
+    /// Stops the metadata node in `data/metad`, if systemd or a supervisor runs it.
+    pub(crate) async fn stop(data: &Path) -> anyhow::Result<Self> {
+        let has_supervisor = supervisor::is_running(data);
+        if !has_supervisor && data == Path::new(DATA_DIR) && crate::daemon::has_systemd() {
+            systemd::systemctl(&["stop", systemd::METAD_UNIT]).await?;
+            return Ok(Self::BySystemd);
+        }
+        let lock = supervisor::hold_metad(data)?;
+        let deadline = Instant::now() + STOP_DEADLINE;
+        while has_supervisor
+            && DataDir::is_in_use(&data.join("metad"))?
+            && Instant::now() < deadline
+        {
+            sleep(Duration::from_millis(100)).await;
+        }
+        Ok(Self::ByLock(lock))
+    }
+
+    pub(crate) async fn start(self) -> anyhow::Result<()> {
+        match self {
+            Self::BySystemd => systemd::systemctl(&["start", systemd::METAD_UNIT]).await,
+            Self::ByLock(_) => Ok(()),
+        }
+    }
+}

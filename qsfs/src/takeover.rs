@@ -1,0 +1,171 @@
+//! `qsfs takeover`: make the location of this machine the main home.
+//!
+//! While the cluster works, that is a change of one setting, after which the vote and the writing mount follow. If the
+//! main home is off, the cluster starts again from the copy on this machine, as with `qsfs metad recover`.
+
+use crate::machine::{DATA_DIR, Machine, StoppedMetad};
+use crate::output::{notice, print, print_plan};
+use crate::units;
+use anyhow::{Context as _, bail};
+use clap::Args;
+use qsfs_admin::cluster_file;
+use qsfs_admin::connection::ClusterConnection;
+use qsfs_fuse_client::fuse::MountedVolume;
+use qsfs_metad::RecoverOptions;
+use qsfs_metad::node::datadir::DataDir;
+use qsfs_proto::api::{Member, MetadError, Mutation};
+use qsfs_zstor::id::LocationName;
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
+
+/// How long the command waits for the vote, and then for the mount.
+const WAIT_MAX: Duration = Duration::from_secs(120);
+const LOOK_EVERY: Duration = Duration::from_millis(250);
+
+#[derive(Debug, Args)]
+#[command(
+    after_help = "Example, as root at the home that shall write from now on:\n  qsfs takeover --apply"
+)]
+pub(crate) struct TakeoverArguments {
+    /// Data directory that was given to `qsfs init` or `qsfs join`
+    #[arg(long, value_name = "DATA", default_value = DATA_DIR)]
+    data: PathBuf,
+    /// Carry out the plan; without this option it is only printed
+    #[arg(long)]
+    apply: bool,
+}
+
+fn connect(data: &Path) -> anyhow::Result<ClusterConnection> {
+    ClusterConnection::without_file(cluster_file::local_admin(&data.join("metad"))?)
+}
+
+pub(crate) async fn run(arguments: &TakeoverArguments) -> anyhow::Result<()> {
+    let data = &arguments.data;
+    let (node, ..) = DataDir::read(&data.join("metad")).context(
+        "run `qsfs takeover` as root, on the machine that has the metadata node of this home",
+    )?;
+    let here = node.location;
+    let connection = connect(data)?;
+    match connection.client().homes().await {
+        Ok(homes) if homes.main.as_ref() == Some(&here) => {
+            print(&format!("{here} is the main home already\n"))?
+        }
+        Ok(homes) => {
+            let from = homes
+                .main
+                .map_or(String::new(), |main| format!(" instead of {main}"));
+            let plan = format!(
+                "make {here} the main home{from}\nThe cluster works, so nothing is lost. The mounts of both homes \
+                 restart; close the files that are open there"
+            );
+            if arguments.apply {
+                let location = here.clone();
+                connection
+                    .apply(Mutation::SetMainLocation { location })
+                    .await?;
+            }
+            print_plan(&plan, arguments.apply)?;
+        }
+        Err(MetadError::NoQuorum(_) | MetadError::Unreachable(_)) => {
+            let plan = plan_without_main(&connection, &here).await;
+            if arguments.apply {
+                restart_from_copy(data).await?;
+            }
+            print_plan(&plan, arguments.apply)?;
+        }
+        Err(error) => return Err(error.into()),
+    }
+    if arguments.apply {
+        wait_for_vote(&connect(data)?, &here).await?;
+        wait_for_mount(data).await?;
+    }
+    Ok(())
+}
+
+async fn plan_without_main(connection: &ClusterConnection, here: &LocationName) -> String {
+    let (client, observed) = connection.client().stale().observed();
+    let main = client
+        .homes()
+        .await
+        .ok()
+        .and_then(|homes| homes.main)
+        .filter(|main| main != here);
+    let main = main.map_or("the other home".to_owned(), |main| main.to_string());
+    let age_ms = observed.freshness().and_then(|fresh| fresh.age_ms);
+    let age = age_ms.map_or(String::new(), |age_ms| {
+        format!(
+            ", which was current {} ago",
+            units::seconds(age_ms.div_ceil(1_000))
+        )
+    });
+    format!(
+        "make {here} the main home, and continue from its copy{age}\n\
+         No leader answers. If only the link is broken, {main} goes on writing, and the two homes do not see each\n\
+         other's changes. When they meet again, {here} wins, and what only {main} has is kept there as stranded data"
+    )
+}
+
+async fn restart_from_copy(data: &Path) -> anyhow::Result<()> {
+    let stopped = StoppedMetad::stop(data).await?;
+    let options = RecoverOptions {
+        data: data.join("metad"),
+        apply: true,
+    };
+    let recovered = qsfs_metad::recover(options).await;
+    // The node also runs again if the recovery was refused.
+    let started = stopped.start().await;
+    recovered?;
+    started
+}
+
+/// Whether only the nodes at the main home vote, or else nodes at three locations.
+fn is_settled(members: &[Member], main: &LocationName) -> bool {
+    let locations: BTreeSet<_> = members.iter().map(|member| &member.location).collect();
+    locations.len() >= 3
+        || members
+            .iter()
+            .all(|member| member.voter == (member.location == *main))
+}
+
+async fn wait_for_vote(connection: &ClusterConnection, here: &LocationName) -> anyhow::Result<()> {
+    let deadline = Instant::now() + WAIT_MAX;
+    while !connection
+        .members()
+        .await
+        .is_ok_and(|members| is_settled(&members, here))
+    {
+        if Instant::now() > deadline {
+            bail!(
+                "the metadata node at {here} does not lead yet; check that it runs, and see `qsfs status`"
+            );
+        }
+        sleep(LOOK_EVERY).await;
+    }
+    Ok(())
+}
+
+async fn wait_for_mount(data: &Path) -> anyhow::Result<()> {
+    let machine = Machine::load(data)?.filter(Machine::mount_follows_home);
+    let Some(dir) = machine.as_ref().and_then(Machine::mount_point) else {
+        notice(
+            "no mount of this machine follows the main home; `qsfs mount --takeover` makes one the writer",
+        );
+        return Ok(());
+    };
+    let deadline = Instant::now() + WAIT_MAX;
+    while !MountedVolume::find(dir)
+        .is_some_and(|mounted| mounted.options().contains(&"rw".to_owned()))
+    {
+        if Instant::now() > deadline {
+            bail!(
+                "{} is not writable yet. The former writer may still be pushing, which `qsfs status` shows; otherwise see \
+                 the log of the mount",
+                dir.display()
+            );
+        }
+        sleep(LOOK_EVERY).await;
+    }
+    print(&format!("{} is writable\n", dir.display()))
+}
