@@ -24,6 +24,7 @@ mod history;
 mod library;
 mod machine;
 mod mounts;
+mod move_in;
 mod offline;
 mod read_cache;
 mod reader;

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Runs the `qsfs` commands of the guides as they are printed, on a volume that is created as in the README.
+# Runs the `qsfs` commands of the guides as they are printed, on a volume that is created as in `manual-setup.md`.
 # `guides.rs` starts this script in the directory of a `qsfs dev` cluster.
 # Usage: guides.sh REPOSITORY FREE_ADDRESS FREE_ADDRESS FREE_ADDRESS
 # shellcheck disable=SC2016  # The quoted commands are expanded when they run.
@@ -11,6 +11,8 @@ followed=(
   after-an-attack           # retention/ransomware.rs
   metadata-recovery         # shared_recovery.rs
   install monitoring        # packaging/test/machines
+  manual-setup              # packaging/test/machines
+  containers two-homes      # packaging/test/homes
   kubernetes                # packaging/test/kubernetes
   network                   # nat.rs
   replace-authority         # authority.rs
@@ -48,7 +50,7 @@ eventually() {
 mount_photos() { qsfs mount photos m/photos --kit photos.kit; }
 
 mkdir -p m/{photos,then,backup,team} disks/{a,b,c} backup
-eval "$(commands "$repository/README.md" | grep '^qsfs volume create')"
+eval "$(commands "$repository/docs/guide/manual-setup.md" | grep '^qsfs volume create')"
 mount_photos
 mkdir m/photos/{2025,inbox,alice}
 echo picture | tee m/photos/{2025,inbox}/a.jpg
@@ -56,6 +58,9 @@ qsfs sync m/photos
 
 page quotas
 page space
+mkdir -p disks/old/Pictures
+echo picture >disks/old/Pictures/b.jpg
+page moving-in /disks/a disks/old
 page warm-and-pin
 page performance 'qsfs bench' 'qsfs bench --size 1MiB'
 page checks /media/usb/ ./
@@ -96,7 +101,9 @@ page s3 'qsfs s3 serve photos --kit photos.kit' \
   'qsfs s3 serve photos --kit photos.kit --listen '"$s3"' & gateway=$!; trap "kill $gateway; wait" EXIT
    eventually curl --silent --fail "http://$s3/_ready"' \
   'export $(' 'keys=$('
-page cluster 'qsfs client join' 'QSFS_CLUSTER=laptop.toml qsfs client join --name laptop'
+# `packaging/test/homes` runs `init` and `join`.
+page cluster 'qsfs init' : 'qsfs join' : 'qsfs volume set' : 'qsfs key export-kit' : \
+  'qsfs client join' 'QSFS_CLUSTER=laptop.toml qsfs client join --name laptop'
 # `stranded_data.rs` exports and discards stranded data.
 page recovery 'qsfs mount' 'qsfs umount m/photos; qsfs mount' 'qsfs cache export' : 'qsfs cache discard' :
 page volumes 'qsfs volume undelete photos' 'qsfs volume rm documents --apply; qsfs volume undelete documents'

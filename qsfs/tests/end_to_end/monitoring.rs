@@ -238,6 +238,9 @@ async fn the_web_page_needs_a_login_and_shows_text_as_text() {
         &[
             "NODE_DOWN",
             "What to do",
+            "Are my files safe?",
+            "Check the machine agent-loc2-2 at loc2",
+            "When was that last proven?",
             "agent-loc1-1",
             "At risk",
             "<svg",

@@ -190,6 +190,24 @@ fn check_previous_versions(server: &FileServer) {
     let by_name = "get .snapshots/not-a-time/note named";
     server.smbclient(by_name).ok();
     assert_eq!(server.shell("cat named"), "newer\n");
+
+    // Systems without previous versions open the visible folder.
+    server
+        .cluster
+        .run("snapshot directory ~/mnt --show Earlier")
+        .ok();
+    let date = server.shell("ls /mnt/photos/Earlier/ | grep -v not-a-time");
+    assert!(
+        server
+            .smbclient("ls Earlier/*")
+            .ok()
+            .stdout
+            .contains(date.trim())
+    );
+    server
+        .smbclient(&format!(r#"get "Earlier/{}/note" dated"#, date.trim()))
+        .ok();
+    assert_eq!(server.shell("cat dated"), "old\n");
 }
 
 /// Returns a shell word with the URL by which libnfs reaches `path` as `alice`.

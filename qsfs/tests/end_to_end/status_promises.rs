@@ -61,7 +61,7 @@ fn the_status_counts_voters_labels_disks_and_filesystems() {
         &run("status".into()).ok().stdout,
         &[
             "1 backend ",
-            "limit: the only metadata node, m1 at ams, must not fail",
+            "limit: the only voting metadata node, m1 at ams, must not fail",
             "`qsfs backend attach DIR=1GiB --apply`",
         ],
     );

@@ -81,6 +81,8 @@ pub enum SoakEvent {
     Join,
     /// The certificate authority is replaced, and all machines follow
     Authority,
+    /// A tree is moved in, also while the command is killed, and is then read through the snapshots by date
+    MoveIn,
 }
 
 impl SoakEvent {
@@ -160,6 +162,7 @@ impl SoakEvent {
             Self::Age => soak.push_until_checkpoint(),
             Self::Join => soak.join_extents(),
             Self::Away => soak.carry_location_away(),
+            Self::MoveIn => soak.move_in(),
             Self::Authority => soak.replace_authority(),
         }
     }

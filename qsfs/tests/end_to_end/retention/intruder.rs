@@ -183,6 +183,8 @@ impl Target {
             Mutation::SetKitRecovery { .. } => Refused, Mutation::SetKitRecovery { volume, allowed: false };
             Mutation::SetCertificateLife { .. } => Refused, Mutation::SetCertificateLife { life_ms: 5_000 };
             Mutation::ControlRepairs(_) => Refused, Mutation::ControlRepairs(RepairChange::PauseHeal(true));
+            Mutation::SetMainLocation { .. } => Refused,
+                Mutation::SetMainLocation { location: self.backend.location.clone() };
             Mutation::SetMemberAddress { .. } => Refused,
                 Mutation::SetMemberAddress { member: MetadId(1), address: self.backend.address.endpoint.clone() };
             Mutation::SetBackendIntent { .. } => Refused,
@@ -247,6 +249,7 @@ impl Target {
                 Query::ListStateRecords { volume, state, stream: None, after, limit: 1 };
             Query::Audit { .. } => Hits, Query::Audit { after: u64::MAX, since_ms: u64::MAX };
             Query::LeaseHolder(_) => Hits, Query::LeaseHolder(volume);
+            Query::Homes => Hits, Query::Homes;
             Query::HasRetention => Hits, Query::HasRetention;
             Query::AccessRules { .. } => Hits, Query::AccessRules { volume, names: vec![[0; 16]] };
             Query::StorageLimits { .. } => Hits, Query::StorageLimits { volume: Some(volume) };

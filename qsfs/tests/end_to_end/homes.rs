@@ -1,0 +1,8 @@
+//! `qsfs init`, `qsfs join` and `qsfs takeover`, on machines that run in the foreground. `packaging/test/homes` does the
+//! same with services, a container and slow links.
+
+mod machine;
+mod set_up;
+mod takeover;
+
+pub(crate) use machine::Site;

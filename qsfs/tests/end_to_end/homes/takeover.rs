@@ -1,0 +1,191 @@
+//! Two homes: the main one always works, and the other reads, takes over, and hands the lead back.
+
+use super::machine::{INIT, Machine, Site, follow_advice, join};
+use crate::filled_cluster::assert_has;
+use qsfs_jepsen_tests::wait::holds;
+use qsfs_jepsen_tests::{wait_for, wait_for_success};
+use qsfs_proto::status::{FindingKind, StatusVerdict};
+use std::fs::{self, File};
+use std::io::Write as _;
+use std::process::{Command, Stdio};
+
+fn two_homes(site: &Site) -> [Machine; 2] {
+    let [mut ams, mut par] = ["ams", "par"].map(|name| site.machine(name));
+    let token = ams.set_up_server(&format!("{INIT} --retain 1d"));
+    par.set_up_server(&join(&token, "par"));
+    let advice = ams
+        .qsfs
+        .wait_status("advice", |status| !status.volumes[0].advice.is_empty());
+    assert_has(&advice.volumes[0].advice, &["--local-admin"]);
+    ams.run(
+        "--local-admin=@/data/metad volume set photos --policy 2+2 --survive location=1 --apply",
+    )
+    .ok();
+    [ams, par]
+}
+
+fn append(machine: &Machine, line: &str) {
+    let mut ledger = File::options()
+        .create(true)
+        .append(true)
+        .open(machine.mount().join("ledger"))
+        .unwrap();
+    writeln!(ledger, "{line}").unwrap();
+    ledger.sync_all().unwrap();
+}
+
+fn wait_until_healthy(machine: &Machine) {
+    machine.qsfs.wait_status("a healthy cluster", |status| {
+        status.verdict == StatusVerdict::Ok && status.volumes[0].survives.contains("can read")
+    });
+}
+
+fn wait_for_stranded_data(machine: &Machine) {
+    machine.qsfs.wait_status("stranded data", |status| {
+        let mut findings = status.findings.iter();
+        findings.any(|finding| finding.is(FindingKind::DataStranded))
+    });
+}
+
+fn state_dir(machine: &Machine) -> String {
+    let mut clusters = fs::read_dir(machine.dir().join(".local/state/qsfs")).unwrap();
+    let cluster = clusters.next().unwrap().unwrap().path();
+    cluster.join("mounts/photos").display().to_string()
+}
+
+#[test]
+fn the_second_home_reads_takes_over_with_the_tail_and_hands_back() {
+    let Some(site) = Site::new() else { return };
+    let [mut ams, mut par] = two_homes(&site);
+    ams.run("volume set photos --fsync remote,degrade=10s").ok();
+    append(&ams, "pushed");
+    fs::write(ams.mount().join("cold"), "only on the disks").unwrap();
+    wait_for_success("the new policy", || ams.run("sync @-mount"));
+    wait_for("a remote fsync", || {
+        let output = ams.run("cache status @-mount --json").stdout;
+        holds(output.contains("remote,degrade"), output)
+    });
+    append(&ams, "in the tail");
+    ams.power_off();
+
+    // The second home even starts and reads without the main one.
+    par.shut_down();
+    par.power_on();
+    par.wait_to_read("ledger", "pushed\n");
+    par.wait_to_read("cold", "only on the disks");
+    assert_has(&par.run("status").stdout, &["`qsfs takeover`"]);
+    assert_has(
+        &par.run("takeover --data @/data").ok().stdout,
+        &["stranded data", "nothing was changed"],
+    );
+    assert!(!par.is_writable());
+    assert_has(
+        &par.run("takeover --data @/data --apply").ok().stdout,
+        &["is writable"],
+    );
+    par.wait_to_read("ledger", "pushed\nin the tail\n");
+    append(&par, "after the takeover");
+    assert_has(&par.run("volume info photos").ok().stdout, &["1 d"]);
+
+    ams.power_on();
+    ams.wait_to_read("ledger", "pushed\nin the tail\nafter the takeover\n");
+    assert!(!ams.is_writable());
+    // Nobody can know that the tail had everything that the former writer has not pushed.
+    wait_for_stranded_data(&ams);
+    ams.run(&format!(
+        "cache discard --state-dir {} --apply",
+        state_dir(&ams)
+    ))
+    .ok();
+    wait_until_healthy(&ams);
+    assert_eq!(ams.qsfs.status().unwrap().quorum.leader, "par");
+
+    append(&par, "before the hand-back");
+    // A program that never stops writing must not leave a file in the bare mount point.
+    let mut busy = Command::new("sh");
+    busy.args([
+        "-c",
+        "while [ -e busy ]; do sleep 0.01; true > \"$0/busy\"; done",
+    ])
+    .arg(par.mount());
+    fs::write(site.base().join("busy"), "").unwrap();
+    let mut busy = busy
+        .current_dir(site.base())
+        .stderr(Stdio::null())
+        .spawn()
+        .unwrap();
+    assert_has(
+        &ams.run("takeover --data @/data --apply").ok().stdout,
+        &["nothing is lost", "is writable"],
+    );
+    append(&ams, "at home again");
+    let all = "pushed\nin the tail\nafter the takeover\nbefore the hand-back\nat home again\n";
+    par.wait_to_read("ledger", all);
+    assert!(!par.is_writable());
+    fs::remove_file(site.base().join("busy")).unwrap();
+    busy.wait().unwrap();
+
+    // The main home needs nothing of the other one.
+    par.power_off();
+    append(&ams, "alone");
+    ams.run("sync @-mount --allow-degraded").ok();
+    assert_has(
+        &ams.run("takeover --data @/data --apply").ok().stdout,
+        &["main home already"],
+    );
+}
+
+#[test]
+fn what_only_the_former_main_home_had_is_kept_as_stranded_data() {
+    let Some(site) = Site::new() else { return };
+    let [mut ams, mut par] = ["ams", "par"].map(|name| site.machine(name));
+    let token = ams.set_up_server(INIT);
+    par.set_up_server(&join(&token, "par"));
+    follow_advice(&ams, "whole location");
+    append(&ams, "common");
+    wait_for_success("the new policy", || ams.run("sync @-mount"));
+
+    // The homes run in turns, so neither learns what the other does.
+    par.wait_to_read("ledger", "common\n");
+    par.shut_down();
+    fs::write(ams.mount().join("pushed-at-ams"), "one").unwrap();
+    ams.run("sync @-mount --allow-degraded").ok();
+    fs::write(ams.mount().join("unpushed-at-ams"), "two").unwrap();
+    append(&ams, "at ams");
+    ams.power_off();
+    par.power_on();
+    par.wait_to_read("ledger", "common\n");
+    par.run("takeover --data @/data --apply").ok();
+    append(&par, "at par");
+    par.run("sync @-mount --allow-degraded").ok();
+    par.shut_down();
+
+    // Nobody tells the former main home at first, so it goes on, until it meets the other one.
+    ams.power_on();
+    wait_for("the former writer", || {
+        holds(ams.is_writable(), "not mounted")
+    });
+    append(&ams, "still at ams");
+    par.power_on();
+    ams.wait_to_read("ledger", "common\nat par\n");
+    wait_for_stranded_data(&par);
+    assert_eq!(par.qsfs.status().unwrap().quorum.leader, "par");
+    ams.run(&format!(
+        "cache export --state-dir {} --to @/rescued",
+        state_dir(&ams)
+    ))
+    .ok();
+    let rescued = fs::read_dir(ams.dir().join("rescued"))
+        .unwrap()
+        .next()
+        .unwrap()
+        .unwrap()
+        .path();
+    for (name, content) in [
+        ("pushed-at-ams", "one"),
+        ("unpushed-at-ams", "two"),
+        ("ledger", "common\nat ams\nstill at ams\n"),
+    ] {
+        assert_eq!(fs::read_to_string(rescued.join(name)).unwrap(), content);
+    }
+}
