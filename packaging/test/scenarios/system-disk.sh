@@ -3,7 +3,7 @@
 # Two machines lose their system disks, and take their data disks back: n1, which has only an agent, and m2, which also
 # is a metadata node.
 
-# join_agent MACHINE LOCATION: repeats the command of the README.
+# join_agent MACHINE LOCATION: repeats the command of the set-up.
 join_agent() {
   documented m1 'qsfs --local-admin token create --role agent > agent.token'
   documented "$1" 'qsfs agent join TOKEN --location ams --backend /disks/a=4TiB --backend /disks/b=4TiB --no-serve' \

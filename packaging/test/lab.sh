@@ -1,0 +1,105 @@
+# shellcheck shell=bash
+# shellcheck disable=SC2154  # The test sets `work`, the directory with the clean root.
+# Machines for `machines` and `homes`. A machine is a container with systemd, with a network namespace and a root
+# directory of its own. The bridge `switch` connects them.
+set -Eeuo pipefail
+trap 'echo "failed: $BASH_COMMAND, called from the lines ${BASH_LINENO[*]} of ${BASH_SOURCE[*]:1}" >&2' ERR
+declare -A container
+cgroups=/sys/fs/cgroup/qsfs-test-${work##*.}
+
+# on MACHINE COMMAND
+on() {
+  local init
+  init=$(pgrep -P "${container[$1]}" -x systemd) || return
+  nsenter --target "$init" --all env -i HOME=/root PATH=/usr/sbin:/usr/bin bash -eo pipefail -c "cd; $2"
+}
+
+# documented MACHINE COMMAND [PLACEHOLDER VALUE]...: runs a command, which must be a line of the documentation.
+# `check-commands` makes sure of that.
+documented() {
+  local machine=$1 command=$2
+  echo "$machine# $command" >&2
+  while [ $# -gt 2 ]; do
+    shift 2
+    command=${command//"$1"/$2}
+  done
+  on "$machine" "$command"
+}
+
+# block PAGE FIRST_LINE: prints the code block of a page of the guide that begins with this line.
+block() { awk -v first="$2" '$0 == first { on = 1 } on && /^```/ { exit } on' "docs/guide/$1.md" | grep .; }
+
+# add_packages MACHINE PACKAGE...
+add_packages() {
+  on "$1" "apt-get update; DEBIAN_FRONTEND=noninteractive apt-get install -y --no-install-recommends ${*:2}" \
+    >"$work/log" 2>&1 || { cat "$work/log"; return 1; }
+}
+
+# eventually MACHINE COMMAND
+eventually() {
+  local deadline=$((SECONDS + 180))
+  until on "$@" >"$work/attempt" 2>&1; do
+    [ "$SECONDS" -lt "$deadline" ] || { echo "still fails on $*"; cat "$work/attempt"; return 1; }
+    sleep 0.5
+  done
+}
+
+boot() {
+  mkdir -p "$cgroups/$1"
+  (
+    echo 0 >"$cgroups/$1/cgroup.procs"
+    SYSTEMD_NSPAWN_UNIFIED_HIERARCHY=1 exec systemd-nspawn --boot --quiet --console=passive --register=no --keep-unit --link-journal=no \
+      --directory "$work/$1/root" --machine "$1" --network-namespace-path "/run/netns/$1" --bind /dev/fuse
+  ) >"$work/$1/console" 2>&1 &
+  container[$1]=$!
+  eventually "$1" 'systemctl is-active multi-user.target'
+}
+
+# power_off MACHINE TERM|KILL: with TERM, systemd-nspawn shuts the machine down in order. KILL is a power cut.
+power_off() {
+  if [ "$2" = TERM ]; then
+    kill -TERM "${container[$1]}"
+    wait "${container[$1]}"
+  else
+    kill -KILL "$(pgrep -P "${container[$1]}" -x systemd)"
+    wait "${container[$1]}" || true
+  fi
+  find "$cgroups/$1" -depth -type d -delete
+}
+
+restart() {
+  echo "$1 reboots"
+  power_off "$1" TERM
+  boot "$1"
+}
+
+make_system_disk() {
+  mkdir -p "$work/$1"/{root,changes,work}
+  mount -t overlay root -o "lowerdir=$work/root,upperdir=$work/$1/changes,workdir=$work/$1/work" "$work/$1/root"
+  cp target/debian/qsfs.deb "$work/$1/root/root/"
+}
+
+# install_package MACHINE: leaves the output in $work/log.
+install_package() { documented "$1" 'apt install ./qsfs.deb' >"$work/log" 2>&1 || { cat "$work/log"; return 1; }; }
+
+# copy FROM TO FILE...: copies files between the home directories of root.
+copy() { on "$1" "tar c ${*:3}" | on "$2" 'tar x'; }
+
+address_of() { ip -n "$1" -4 -brief address show eth0 | grep -oP '[0-9.]+(?=/24)'; }
+
+finish() {
+  local status=$?
+  set +e
+  trap - ERR
+  for machine in "${!container[@]}"; do
+    [ "$status" -eq 0 ] || on "$machine" 'journalctl --no-pager -n 25; tail -n 20 .local/state/qsfs/*/mounts/*/mount.log; true' || cat "$work/$machine/console"
+    pgrep -P "${container[$machine]}" | xargs -r kill -KILL
+  done 2>/dev/null
+  wait
+  find "$cgroups" -depth -type d -delete
+}
+
+mount -t tmpfs run /run
+mount -t cgroup2 cgroups /sys/fs/cgroup
+trap finish EXIT
+ip link add switch up type bridge
