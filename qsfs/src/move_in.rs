@@ -2,18 +2,20 @@
 //!
 //! Files are copied in batches that fit into the free space. The originals of a batch are removed when the copies are
 //! stored at full policy and were read back from the backends, which makes room for the next batch. The command keeps
-//! no state: a copy gets its name only when it is complete, so a later run takes any file of that name for a candidate,
+//! no list: a copy gets its name only when it is complete, so a later run takes any file of that name for a candidate,
 //! and compares it as it would compare its own copy.
 
 mod batch;
 mod copy;
+mod directories;
+mod own_data;
 mod walk;
 
 use crate::output::print;
 use crate::units;
 use anyhow::{Context as _, bail, ensure};
 use clap::Args;
-use qsfs_agent::internal::MARKER_FILE;
+use own_data::OwnData;
 use qsfs_proto::units::counted;
 use qsfs_volume::control::{self, Client, MountLocation, requests};
 use std::fs::File;
@@ -46,14 +48,14 @@ fn move_tree(arguments: &MoveArguments) -> anyhow::Result<()> {
         source.display()
     );
     let (destination, mount) = find_destination(&arguments.destination)?;
-    let protected = check(&source, &destination, &mount)?;
+    let own_data = check(&source, &destination, &mount)?;
     let lock = File::open(&source).with_context(|| format!("opening {}", source.display()))?;
     if let Err(std::fs::TryLockError::WouldBlock) = lock.try_lock() {
         bail!("another `qsfs move` is moving {}", source.display());
     }
-    std::fs::create_dir_all(&destination)
-        .with_context(|| format!("creating {}", destination.display()))?;
-    let mut walk = Walk::new(&source, mount, protected)?;
+    let parent = destination.parent().unwrap_or(&destination);
+    std::fs::create_dir_all(parent).with_context(|| format!("creating {}", parent.display()))?;
+    let mut walk = Walk::new(&source, mount, own_data)?;
     let ended = walk.run(&source, &destination);
     let totals = walk.totals();
     print(&format!(
@@ -88,8 +90,8 @@ fn find_destination(given: &Path) -> anyhow::Result<(PathBuf, MountLocation)> {
     Ok((real.join(missing), mount))
 }
 
-/// Refuses a move that could not be safe. Returns the directories that the volume itself needs.
-fn check(source: &Path, destination: &Path, mount: &MountLocation) -> anyhow::Result<Vec<PathBuf>> {
+/// Refuses a move that could not be safe.
+fn check(source: &Path, destination: &Path, mount: &MountLocation) -> anyhow::Result<OwnData> {
     let client = Client::new(mount.socket.clone());
     let runtime = Handle::current();
     let report = runtime.block_on(client.call(requests::Report))?;
@@ -104,14 +106,8 @@ fn check(source: &Path, destination: &Path, mount: &MountLocation) -> anyhow::Re
         "{} is in a volume already; use `mv` or `cp`",
         source.display()
     );
-    let protected = vec![
-        report.state_dir.canonicalize()?,
-        crate::machine::DATA_DIR.into(),
-    ];
-    let is_needed = |dir: &&Path| {
-        dir.join(MARKER_FILE).exists() || protected.iter().any(|needed| needed == dir)
-    };
-    if let Some(needed) = source.ancestors().find(is_needed) {
+    let own_data = OwnData::new(&report.state_dir);
+    if let Some(needed) = source.ancestors().find(|dir| own_data.has_directory(dir)) {
         bail!(
             "{} holds data of QSFS itself, which must stay where it is",
             needed.display()
@@ -130,5 +126,5 @@ fn check(source: &Path, destination: &Path, mount: &MountLocation) -> anyhow::Re
             pinned.display()
         );
     }
-    Ok(protected)
+    Ok(own_data)
 }

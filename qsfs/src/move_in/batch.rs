@@ -33,6 +33,10 @@ pub(super) enum Kept {
     Changed,
     #[error("the volume has another file of that name; rename or remove one of them")]
     Conflict,
+    #[error(
+        "the volume has an older file of that name; if an interrupted move has left it, remove it from the volume"
+    )]
+    OlderConflict,
     #[error("its copy was different when it was read back")]
     Differs,
     #[error(transparent)]
@@ -75,6 +79,8 @@ impl Copied {
             {
                 return Err(if self.is_own {
                     Kept::Differs
+                } else if to.symlink_metadata()?.modified()? < self.original.modified()? {
+                    Kept::OlderConflict
                 } else {
                     Kept::Conflict
                 });

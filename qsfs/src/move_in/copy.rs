@@ -113,7 +113,7 @@ pub(super) fn copy_attributes(from: &Path, original: &Metadata, to: &Path) -> io
     set_times(to, original)
 }
 
-pub(super) fn set_times(path: &Path, from: &Metadata) -> io::Result<()> {
+fn set_times(path: &Path, from: &Metadata) -> io::Result<()> {
     let time = |tv_sec, tv_nsec| Timespec { tv_sec, tv_nsec };
     let times = Timestamps {
         last_access: time(from.atime(), from.atime_nsec()),
@@ -159,10 +159,11 @@ fn copy_xattrs(from: &Path, to: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Whether `copy` has the type and the contents of its original.
+/// Whether `copy` has the contents, the owner, the mode and the time of its original.
 pub(super) fn is_equal(from: &Path, original: &Metadata, copy: &Path) -> io::Result<bool> {
     let found = copy.symlink_metadata()?;
-    if found.file_type() != original.file_type() {
+    let attributes = |of: &Metadata| (of.mode(), of.uid(), of.gid(), of.mtime());
+    if attributes(&found) != attributes(original) {
         return Ok(false);
     }
     if original.is_symlink() {

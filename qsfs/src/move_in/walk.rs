@@ -2,20 +2,20 @@
 
 use super::batch::{self, Copied, Kept};
 use super::copy;
+use super::directories::Directory;
+use super::own_data::{OwnData, is_kit};
 use crate::mount_users::Device;
 use crate::output::{notice, printable};
 use crate::units;
 use anyhow::Context as _;
-use qsfs_agent::internal::MARKER_FILE;
 use qsfs_volume::control::MountLocation;
-use qsfs_volume::kit::RecoveryKit;
 use rustix::fs::{CWD, RenameFlags};
 use std::collections::HashMap;
 use std::fmt::Display;
 use std::fs::{self, Metadata};
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
-use std::io::{self, ErrorKind};
-use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
+use std::io;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -37,8 +37,7 @@ pub(super) struct Totals {
 pub(super) struct Walk {
     mount: MountLocation,
     device: Device,
-    /// Directories that the volume itself needs.
-    protected: Vec<PathBuf>,
+    own_data: OwnData,
     /// The name of an incomplete copy. It depends on the source, so two moves can fill one directory.
     incomplete_name: String,
     batch: Vec<Copied>,
@@ -46,31 +45,28 @@ pub(super) struct Walk {
     room_bytes: u64,
     /// Files of which not all hard links were seen yet, by inode. Removing some links would free no space.
     linked: HashMap<u64, Copied>,
-    /// The source directories that are being walked, and those that are walked but still exist.
-    open_dirs: Vec<(PathBuf, Metadata)>,
-    walked_dirs: Vec<(PathBuf, Metadata)>,
+    /// The number of source directories that are being walked.
+    depth: usize,
+    /// The source directories that are walked but still exist.
+    walked_dirs: Vec<PathBuf>,
     /// When originals were last removed. That may have been just before this run.
     freed: Instant,
     totals: Totals,
 }
 
 impl Walk {
-    pub(super) fn new(
-        source: &Path,
-        mount: MountLocation,
-        protected: Vec<PathBuf>,
-    ) -> io::Result<Self> {
+    pub(super) fn new(source: &Path, mount: MountLocation, own_data: OwnData) -> io::Result<Self> {
         let mut hasher = DefaultHasher::new();
         source.hash(&mut hasher);
         Ok(Self {
             mount,
             device: Device::of(source)?,
-            protected,
+            own_data,
             incomplete_name: format!(".qsfs-move-{:016x}", hasher.finish()),
             batch: Vec::new(),
             room_bytes: 0,
             linked: HashMap::new(),
-            open_dirs: Vec::new(),
+            depth: 0,
             walked_dirs: Vec::new(),
             freed: Instant::now(),
             totals: Totals::default(),
@@ -83,7 +79,7 @@ impl Walk {
 
     pub(super) fn run(&mut self, source: &Path, destination: &Path) -> anyhow::Result<()> {
         self.directory(source, source.metadata()?, destination)?;
-        self.walked_dirs.retain(|(dir, _)| dir != source);
+        self.walked_dirs.retain(|dir| dir != source);
         self.batch.extend(self.linked.drain().map(|(_, file)| file));
         self.finish_batch()
     }
@@ -110,57 +106,48 @@ impl Walk {
     }
 
     fn why_it_belongs_here(&self, path: &Path, found: &Metadata) -> Option<&'static str> {
-        let is_kit =
-            || path.extension().is_some_and(|end| end == "kit") && RecoveryKit::load(path).is_ok();
-        if !Device::of(path).is_ok_and(|device| device == self.device) && found.is_dir() {
+        if found.is_dir() && !Device::of(path).is_ok_and(|device| device == self.device) {
             Some("it is another filesystem, which you can move with a command of its own")
-        } else if found.is_dir()
-            && (path.join(MARKER_FILE).exists()
-                || self.protected.iter().any(|needed| needed == path))
-        {
+        } else if found.is_dir() && self.own_data.has_directory(path) {
             Some("it holds data of QSFS itself")
-        } else if found.is_dir() && path.ends_with("lost+found") && self.open_dirs.len() == 1 {
+        } else if found.is_dir() && path.ends_with("lost+found") && self.depth == 1 {
             Some("it belongs to the filesystem")
         } else {
-            (found.is_file() && is_kit())
-                .then_some("it is a recovery kit, which you need to open a volume")
+            is_kit(path, found).then_some("it is a recovery kit, which you need to open a volume")
         }
     }
 
     fn directory(&mut self, from: &Path, original: Metadata, to: &Path) -> anyhow::Result<()> {
-        let names = self.prepare_directory(&original, to).and_then(|()| {
-            fs::read_dir(from)?
-                .map(|entry| Ok(entry?.file_name()))
-                .collect::<Result<Vec<_>, Kept>>()
+        let prepared = Directory::prepare(&original, to, &self.incomplete_name).and_then(|copy| {
+            let names = fs::read_dir(from)?.map(|entry| Ok(entry?.file_name()));
+            Ok((copy, names.collect::<Result<Vec<_>, Kept>>()?))
         });
-        let mut names = match names {
-            Ok(names) => names,
+        let (copy, mut names) = match prepared {
+            Ok(prepared) => prepared,
             Err(error) => return Ok(self.leave(from, error)),
         };
+        if matches!(
+            copy,
+            Directory::Existing {
+                has_other_rights: true
+            }
+        ) && to != self.mount.root
+        {
+            notice(&printable(&format!(
+                "{} exists already, and keeps its owner and mode, which differ from those of {}",
+                to.display(),
+                from.display()
+            )));
+        }
         names.sort_unstable();
-        self.open_dirs.push((from.to_owned(), original.clone()));
+        self.depth += 1;
         for name in names {
             self.entry(&from.join(&name), &to.join(&name))?;
         }
-        self.open_dirs.pop();
-        if to != self.mount.root
-            && let Err(error) = copy::copy_attributes(from, &original, to)
-        {
-            return Ok(self.leave(from, error));
-        }
-        self.walked_dirs.push((from.to_owned(), original));
-        Ok(())
-    }
-
-    fn prepare_directory(&self, original: &Metadata, to: &Path) -> Result<(), Kept> {
-        match fs::DirBuilder::new()
-            .mode(original.mode() & 0o777 | 0o700)
-            .create(to)
-        {
-            Ok(()) => copy::copy_owner(original, to)?,
-            Err(error) if error.kind() != ErrorKind::AlreadyExists => return Err(error.into()),
-            Err(_) if !to.symlink_metadata()?.is_dir() => return Err(Kept::Conflict),
-            Err(_) => drop(fs::remove_file(to.join(&self.incomplete_name))),
+        self.depth -= 1;
+        match copy.finish(from, &original, to) {
+            Ok(()) => self.walked_dirs.push(from.to_owned()),
+            Err(error) => self.leave(from, error),
         }
         Ok(())
     }
@@ -251,7 +238,7 @@ impl Walk {
     }
 
     fn finish_batch(&mut self) -> anyhow::Result<()> {
-        if self.batch.is_empty() && (self.walked_dirs.is_empty() || !self.open_dirs.is_empty()) {
+        if self.batch.is_empty() && (self.walked_dirs.is_empty() || self.depth > 0) {
             return Ok(());
         }
         batch::store(&self.mount)?;
@@ -269,16 +256,12 @@ impl Walk {
                 Err(why) => self.leave(&file.names[0].0, why),
             }
         }
-        // A directory stays while it has anything. It keeps its times, because a later run copies them again.
-        self.walked_dirs
-            .retain(|(dir, _)| fs::remove_dir(dir).is_err());
-        for (dir, original) in self.open_dirs.iter().chain(&self.walked_dirs) {
-            drop(copy::set_times(dir, original));
-        }
+        // A directory stays while it has anything.
+        self.walked_dirs.retain(|dir| fs::remove_dir(dir).is_err());
         if self.linked.is_empty() {
             self.walked_dirs.clear();
         }
-        if !self.open_dirs.is_empty() {
+        if self.depth > 0 {
             notice(&format!(
                 "{} are moved so far",
                 units::bytes(self.totals.moved_bytes)

@@ -57,7 +57,9 @@ fn a_tree_keeps_its_attributes_and_doubtful_originals_stay() {
     // An equal file is what an interrupted run leaves. Another file of the same size is a conflict.
     shell(
         &source,
-        "mkdir -p a/b; echo x > 'a/b/two words'; echo mine > other; echo log > open; cp ../dev/volume.kit .",
+        "mkdir -p a/b; cp -a '../mnt/new/tree/a/b/two words' a/b/; echo mine > other; echo log > open
+         cp ../dev/volume.kit Kit.bak; : > nothing; chmod 600 nothing; mkdir data
+         cp -a $(dirname $(ls ../dev/*/agent.toml ../dev/*/*/agent.toml | head -n 1))/{agent.toml,identity} data",
     );
     fs::write(moved.join("other"), "ours\n").unwrap();
     let writer = File::options()
@@ -68,9 +70,16 @@ fn a_tree_keeps_its_attributes_and_doubtful_originals_stay() {
         "other stays: the volume has another file",
         "open stays: a program",
         "recovery kit",
-        "2 paths",
+        "data stays: it holds data of QSFS",
+        "a/b exists already",
+        "nothing stays: the volume has a",
+        "3 paths",
     ]);
-    assert_eq!(shell(&source, "ls -A"), "open\nother\nvolume.kit\n");
+    assert_eq!(
+        shell(&source, "LC_ALL=C ls -A"),
+        "Kit.bak\ndata\nnothing\nopen\nother\n"
+    );
+    assert_eq!(shell(&moved, "stat -c %a a/b"), "750\n");
     assert_eq!(
         shell(&moved, "cat other; ls open 2>/dev/null || true"),
         "ours\n"
