@@ -9,6 +9,7 @@ use crate::cluster::{Cluster, records_after, records_from};
 use crate::error::MountError;
 use crate::fetch::Fetcher;
 use crate::lease::HeldLease;
+use crate::lease::holder_id::are_related;
 use crate::recover::history::LocalHistory;
 use crate::recover::{RecoverFrom, Recovered, local_datafiles, offline, recover_as, take_back};
 use crate::store::ids::IdGeneration;
@@ -86,8 +87,12 @@ impl MountInputs {
             .iter()
             .find(|record| record.datafile == volume.head.datafile);
         let local = LocalHistory::read(&parts.media, &parts.dir)?;
+        // A reader that showed its own unpushed changes could not follow the first change of the present writer.
+        let holder = volume.lease.as_ref().map(|held| held.client);
+        let has_successor = volume.epoch > parts.client_file.epoch()
+            && holder.is_some_and(|holder| !are_related(holder, parts.client));
         let superseded = local.has_unpushed()
-            && ((standby && lease.is_none())
+            && (((standby || has_successor) && lease.is_none())
                 || has_other_writer(parts.client, parts.client_file.epoch(), &view, &records)
                 || block_in_place(|| has_forked(&local, volume.head, &records, began_anew)));
         let mut recovered = recover_as(from.clone(), superseded || is_abandoned).await?;

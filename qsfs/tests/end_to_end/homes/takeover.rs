@@ -136,6 +136,30 @@ fn the_second_home_reads_takes_over_with_the_tail_and_hands_back() {
 }
 
 #[test]
+fn a_former_main_home_that_had_pushed_everything_follows_and_reports_what_it_alone_has() {
+    let Some(site) = Site::new() else { return };
+    let [mut ams, mut par] = two_homes(&site);
+    append(&ams, "common");
+    wait_for_success("the new policy", || ams.run("sync @-mount"));
+    wait_until_healthy(&ams);
+    par.shut_down();
+    append(&ams, "at ams");
+    ams.shut_down();
+    par.power_on();
+    par.wait_to_read("ledger", "common\n");
+    assert_has(
+        &par.run("takeover --data @/data --apply").ok().stdout,
+        &["Later changes are missing"],
+    );
+    // The new writer has changed nothing when the former one returns.
+    ams.power_on();
+    ams.wait_to_read("ledger", "common\n");
+    wait_for_stranded_data(&par);
+    append(&par, "at par");
+    ams.wait_to_read("ledger", "common\nat par\n");
+}
+
+#[test]
 fn what_only_the_former_main_home_had_is_kept_as_stranded_data() {
     let Some(site) = Site::new() else { return };
     let [mut ams, mut par] = ["ams", "par"].map(|name| site.machine(name));
