@@ -78,7 +78,8 @@ pub(crate) enum SnapshotCommand {
     Directory {
         #[command(flatten)]
         volume: VolumeAccess,
-        /// Use this name instead of .snapshots, if your own files need that name. It must begin with a dot
+        /// Use this name instead of .snapshots, if your own files need that name. It must begin with a dot. Repeat
+        /// --show after such a change
         #[arg(long)]
         name: Option<String>,
         /// Also show the snapshots by their local dates, under this visible name, such as "Earlier versions". It is a
@@ -217,6 +218,11 @@ impl VolumeAccess {
         };
         let link = dir.join(visible);
         let target = Path::new(hidden).join(BY_DATE_NAME);
+        anyhow::ensure!(
+            dir.join(&target).is_dir(),
+            "{} has a file of its own that is called {hidden}; give the snapshots another name with --name",
+            dir.display()
+        );
         // The hidden directory may have been renamed since the link was made.
         if link
             .read_link()
@@ -225,7 +231,9 @@ impl VolumeAccess {
             std::fs::remove_file(&link).with_context(|| format!("replacing {}", link.display()))?;
         }
         std::os::unix::fs::symlink(target, &link)
-            .with_context(|| format!("creating {}", link.display()))
+            .with_context(|| format!("creating {}", link.display()))?;
+        crate::output::notice(&format!("{} shows the snapshots by date", link.display()));
+        Ok(())
     }
 
     async fn restore(&self, cluster: Option<&Path>, name: &str, apply: bool) -> anyhow::Result<()> {

@@ -16,6 +16,7 @@ use qsfs_metad::node::datadir::DataDir;
 use qsfs_proto::api::{Member, MetadError, Mutation};
 use qsfs_zstor::id::LocationName;
 use std::collections::BTreeSet;
+use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -48,6 +49,12 @@ pub(crate) async fn run(arguments: &TakeoverArguments) -> anyhow::Result<()> {
     )?;
     let here = node.location;
     let connection = connect(data)?;
+    let warning = match Machine::load(data)? {
+        Some(machine) if !machine.mount_follows_home() => {
+            "\nWarning: this machine has no mount that would write. To give it one, repeat its set-up with the kit"
+        }
+        _ => "",
+    };
     match connection.client().homes().await {
         Ok(homes) if homes.main.as_ref() == Some(&here) => {
             print(&format!("{here} is the main home already\n"))?
@@ -57,8 +64,9 @@ pub(crate) async fn run(arguments: &TakeoverArguments) -> anyhow::Result<()> {
                 .main
                 .map_or(String::new(), |main| format!(" instead of {main}"));
             let plan = format!(
-                "make {here} the main home{from}\nThe cluster works, so nothing is lost. The mounts of both homes \
-                 restart; close the files that are open there"
+                "make {here} the main home{from}\n\
+                 The cluster works, so nothing is lost, except the last seconds of a writer that is off.\n\
+                 The mounts of the homes restart; close the files that are open there{warning}"
             );
             if arguments.apply {
                 let location = here.clone();
@@ -69,7 +77,7 @@ pub(crate) async fn run(arguments: &TakeoverArguments) -> anyhow::Result<()> {
             print_plan(&plan, arguments.apply)?;
         }
         Err(MetadError::NoQuorum(_) | MetadError::Unreachable(_)) => {
-            let plan = plan_without_main(&connection, &here).await;
+            let plan = plan_without_main(&connection, &here).await + warning;
             if arguments.apply {
                 restart_from_copy(data).await?;
             }
@@ -94,16 +102,31 @@ async fn plan_without_main(connection: &ClusterConnection, here: &LocationName) 
         .filter(|main| main != here);
     let main = main.map_or("the other home".to_owned(), |main| main.to_string());
     let age_ms = observed.freshness().and_then(|fresh| fresh.age_ms);
-    let age = age_ms.map_or(String::new(), |age_ms| {
+    let unknown = format!(
+        ".\nThe copy is from when this machine last reached {main}, before it was started. Later changes are missing"
+    );
+    let age = age_ms.map_or(unknown, |age_ms| {
         format!(
             ", which was current {} ago",
             units::seconds(age_ms.div_ceil(1_000))
         )
     });
+    let volumes = client.status().await.map(|status| status.volumes);
+    let mut warnings = String::new();
+    for volume in volumes.unwrap_or_default() {
+        if volume.loss_budget.locations == 0 {
+            let _ = write!(
+                warnings,
+                "\nWarning: not all files of {} survive the loss of a location. Some or all cannot be read until {main} \
+                 returns",
+                volume.name
+            );
+        }
+    }
     format!(
         "make {here} the main home, and continue from its copy{age}\n\
          No leader answers. If only the link is broken, {main} goes on writing, and the two homes do not see each\n\
-         other's changes. When they meet again, {here} wins, and what only {main} has is kept there as stranded data"
+         other's changes. When they meet again, {here} wins, and what only {main} has is kept there as stranded data{warnings}"
     )
 }
 

@@ -271,8 +271,9 @@ table!(queries: Query;
 );
 
 /// All RPCs, with their names in the schema.
-const RPCS: [(&str, Row); 9] = [
+const RPCS: [(&str, Row); 10] = [
     ("Join", ANYONE),
+    ("Preview", ANYONE),
     ("Hello", CERTIFIED),
     // `mutations` and `queries` list the callers of each request.
     ("Mutate", CHANGERS),
@@ -398,6 +399,7 @@ async fn call(stubs: &mut Stubs, rpc: &str) -> bool {
             };
             permitted(stubs.join.join(request).await)
         }
+        "Preview" => permitted(stubs.join.preview(pb::PreviewRequest::default()).await),
         "Hello" => permitted(stubs.stub.hello(pb::HelloRequest {}).await),
         "Mutate" => {
             let report = Mutation::ReportShards { reports: vec![] };

@@ -63,11 +63,17 @@ pub async fn fetch(connection: &ClusterConnection) -> anyhow::Result<StatusAnswe
     {
         let _ = write!(
             finding.text,
-            ". Read-only mounts keep working. If the main home {main} stays off, run `qsfs takeover` at the other home"
+            ". Read-only mounts keep working. The main home is {main}. If it stays off, run `qsfs takeover` at the \
+             other home"
         );
     }
     // Without a quorum there is no leader, even if this node still remembers one.
     status.quorum.leader.clear();
+    // Nobody watches the disks, and no setting can be changed.
+    for volume in &mut status.volumes {
+        volume.survives = "What may still fail is unknown while no leader answers.".into();
+        volume.advice.clear();
+    }
     findings.insert(0, finding);
     findings.append(&mut status.findings);
     status.findings = findings;

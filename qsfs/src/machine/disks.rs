@@ -105,6 +105,9 @@ pub(super) fn plan(machine: &mut Machine, given: &[DiskArgument]) -> anyhow::Res
     }
     machine.backends.retain(|backend| backend.is_added);
     let is_known = |dir: &Path| machine.backends.iter().any(|backend| backend.disk == dir);
+    given
+        .iter()
+        .for_each(|disk| mention_other_size(machine, disk));
     let mut new: Vec<(PathBuf, Option<u64>)> = Vec::new();
     // A disk that has died since must not keep a container from starting.
     for disk in given.iter().filter(|disk| !is_known(&disk.dir)) {
@@ -140,6 +143,24 @@ pub(super) fn plan(machine: &mut Machine, given: &[DiskArgument]) -> anyhow::Res
     Ok(())
 }
 
+/// Says that a size was ignored, because the disk has one already.
+fn mention_other_size(machine: &Machine, disk: &DiskArgument) {
+    let backends = machine.backends.iter();
+    let sizes = backends.filter(|backend| backend.disk == disk.dir);
+    let bytes: u64 = sizes.map(|backend| backend.capacity_bytes).sum();
+    // The two backends of a single disk may have lost a byte to rounding.
+    if bytes > 0
+        && disk
+            .capacity_bytes
+            .is_some_and(|given| given.abs_diff(bytes) > 1)
+    {
+        notice(&format!(
+            "{} keeps its size; `qsfs backend resize` changes it",
+            disk.dir.display()
+        ));
+    }
+}
+
 /// The directories of the backends on a disk. A disk that has been used before keeps the ones that it has.
 fn backend_dirs(disk: &Path, needs_two: bool) -> anyhow::Result<Vec<PathBuf>> {
     let is_backend = |dir: &Path| dir.join(MARKER_FILE).exists();
@@ -160,6 +181,22 @@ fn backend_dirs(disk: &Path, needs_two: bool) -> anyhow::Result<Vec<PathBuf>> {
         }
     }
     Ok(dirs)
+}
+
+/// Refuses disks that an agent could not use, before the cluster counts on the vote of this machine.
+pub(super) fn check_usable(machine: &Machine) -> anyhow::Result<()> {
+    for backend in &machine.backends {
+        let disk = backend.disk.display();
+        tempfile::tempfile_in(&backend.disk)
+            .with_context(|| format!("cannot write to the disk {disk}"))?;
+        let stores = std::fs::read_dir(&backend.dir).into_iter().flatten();
+        let mut locks = stores.flatten().map(|store| store.path().join("lock"));
+        ensure!(
+            !locks.any(|lock| super::supervisor::is_locked(&lock)),
+            "another agent is using the disk {disk}; stop that agent, or give another disk"
+        );
+    }
+    Ok(())
 }
 
 /// Refuses disks with the data of a cluster, because a new cluster could not use them.

@@ -34,6 +34,8 @@ pub(crate) struct Machine {
     pub(super) volume: Option<VolumeName>,
     /// Where `qsfs init` writes the recovery kit.
     pub(super) kit: Option<PathBuf>,
+    /// The retention that `qsfs init` was last asked for.
+    pub(super) retain_ms: Option<u64>,
     pub(super) mount: Option<PathBuf>,
     pub(super) mount_as: Option<MountMode>,
     pub(super) s3: Option<SocketAddr>,

@@ -47,6 +47,7 @@ fn decide(setup: &mut Setup, arguments: &InitArguments) -> anyhow::Result<()> {
     machine.has_metad = true;
     arguments.machine.apply_place(machine)?;
     machine.location()?;
+    machine.retain_ms = arguments.retain.map(units::millis).or(machine.retain_ms);
     ensure!(
         !machine.backends.is_empty(),
         "the first machine needs a disk; give its directory, such as --disk /disks/a"
@@ -86,6 +87,7 @@ async fn check(setup: &Setup) -> anyhow::Result<()> {
     checks::own_clock()?;
     checks::listen(machine).await?;
     disks::check_unused(machine)?;
+    disks::check_usable(machine)?;
     let file = setup.cluster_file()?;
     ensure!(
         !file.exists(),

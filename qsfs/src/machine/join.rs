@@ -47,9 +47,17 @@ pub(crate) async fn run(arguments: JoinArguments, cluster: Option<&Path>) -> any
             }
             setup.start_metad().await?;
         }
-        setup
-            .start_agent(in_role(Role::Agent).map(|token| token.to_string()))
-            .await?;
+        let token_of_agent = in_role(Role::Agent).map(|token| token.to_string());
+        if let Err(error) = setup.start_agent(token_of_agent).await {
+            if setup.machine.has_metad {
+                notice(&format!(
+                    "the cluster counts on the metadata node of this machine now. Repeat this command, or run \
+                     `qsfs metad remove {} --apply` on another machine",
+                    setup.machine.name
+                ));
+            }
+            return Err(error);
+        }
         if setup.machine.has_metad {
             setup.wait_for_backends(&setup.admin()?).await?;
         }
@@ -217,6 +225,7 @@ async fn decide_roles(
             "{location} gets no metadata node, because this token is only for an agent"
         ));
     }
+    super::disks::check_usable(machine)?;
     choose_address(machine, Some(&token.to_string()))?;
     checks::ports(machine, token).await
 }

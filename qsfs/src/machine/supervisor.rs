@@ -12,7 +12,7 @@ use std::fs::{File, TryLockError};
 use std::os::unix::fs::PermissionsExt as _;
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
-use std::process::Stdio;
+use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 use tokio::process::{Child, Command};
 use tokio::sync::watch;
@@ -43,7 +43,7 @@ fn lock(path: &Path, holder: &str) -> anyhow::Result<File> {
     bail!("{holder} is running on this machine already; stop it, or wait until it has ended")
 }
 
-fn is_locked(path: &Path) -> bool {
+pub(super) fn is_locked(path: &Path) -> bool {
     File::open(path)
         .is_ok_and(|file| matches!(file.try_lock_shared(), Err(TryLockError::WouldBlock)))
 }
@@ -229,6 +229,11 @@ impl Process {
                     terminate(&child);
                 },
             };
+            let is_unmounted =
+                self.service == Service::Mount && ended.as_ref().is_ok_and(ExitStatus::success);
+            if is_unmounted && !is_stopping {
+                return notice("the volume was unmounted; restart this command to mount it again");
+            }
             if !is_stopping && !is_held {
                 let how = ended.map_or_else(|error| error.to_string(), |status| status.to_string());
                 notice(&format!(

@@ -126,7 +126,10 @@ pub(crate) fn proofs(status: &Status) -> Vec<String> {
 /// Answers "When are the disks full?".
 pub(crate) fn space(status: &Status) -> String {
     let free_bytes: u64 = disks_in_use(status).map(|disk| disk.free_bytes).sum();
+    let mut findings = status.findings.iter();
+    let is_full = findings.any(|finding| finding.is(qsfs_proto::status::FindingKind::BackendFull));
     let when = match status.full_in_s.map(|seconds| seconds / DAY_S) {
+        _ if is_full => "At least one disk is full or nearly full now.".to_owned(),
         Some(0) => "The first disk is full within a day.".to_owned(),
         Some(days @ ..FORECAST_DAYS_MAX) => {
             let date = qsfs_proto::clock::format_rfc3339(now_ms() + days * DAY_S * 1_000);

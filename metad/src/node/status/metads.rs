@@ -71,7 +71,7 @@ fn check_count(inputs: &StatusInputs<'_>, found: &mut Vec<Finding>) {
     let text = match inputs.members {
         [one] if inputs.others_joined => format!(
             "metad {} is the only one: without it nothing can be committed, and if its disk is lost only backups \
-             remain; add two more at other locations",
+             remain. After a takeover, switch the other home on; otherwise add two more at other locations",
             one.name
         ),
         [_, _] => {
@@ -81,7 +81,7 @@ fn check_count(inputs: &StatusInputs<'_>, found: &mut Vec<Finding>) {
         }
         _ => return,
     };
-    let text = format!("{text} (qsfs token create --role metad, qsfs metad join)");
+    let text = format!("{text} (qsfs token create --role metad, qsfs join)");
     found.push(Finding::new(
         FindingKind::MetadFew,
         "metad",
