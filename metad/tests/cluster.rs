@@ -3,6 +3,8 @@
 
 #[path = "cluster/deleting_bytes.rs"]
 mod deleting_bytes;
+#[path = "cluster/leases.rs"]
+mod leases;
 #[path = "cluster/repair.rs"]
 mod repair;
 #[path = "cluster/retention.rs"]

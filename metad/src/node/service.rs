@@ -150,6 +150,12 @@ impl Service {
         self.read(|state| state.volume(id))?
             .ok_or_else(|| MetadError::NoSuchVolume(id.to_string()).into())
     }
+
+    fn with_lease_expiry(&self, mut volume: Volume) -> Volume {
+        self.memory
+            .with_term(|term| term.holders.update_expiry(&mut volume));
+        volume
+    }
 }
 
 /// Backends that may take a new shard, with their free space.
@@ -202,18 +208,29 @@ impl MetadService for Service {
         let mutation = self.check_key_proof((caller, name), mutation).await?;
         let span = mutations::span(&mutation);
         let _timer = qsfs_metrics::requests("metad", mutations::operation(&mutation)).start_timer();
-        if leases::lease_taken_by(&mutation).is_some() {
+        let contest = leases::lease_taken_by(&mutation).and_then(|volume| {
             let allowance = self.network.allowance_max();
-            self.memory
-                .with_term(|term| term.holders.set_cluster_allowance(allowance));
-        }
+            self.memory.with_term(|term| {
+                term.holders.set_cluster_allowance(allowance);
+                term.holders.begin_contest(volume)
+            })
+        });
         let arrived = Instant::now();
         let renewed = leases::lease_renewed_by(&mutation);
         let committed = async {
             let committed = self.commit((caller, name), id, mutation).await;
+            if let Some(contest) = contest
+                && let Ok(_)
+                | Err(CallError::Decided(_) | CallError::Refused(MetadError::Held { .. })) =
+                    &committed
+            {
+                contest.decide();
+            }
             if let (Ok(_), Some(lease)) = (&committed, renewed) {
+                let ttl_ms = self.read(|state| state.settings())?.lease_ttl_ms;
+                let expires_ms = self.consensus.now_ms().saturating_add(ttl_ms);
                 self.memory
-                    .with_term(|term| term.holders.record_renewal(lease, arrived));
+                    .with_term(|term| term.holders.record_renewal(lease, arrived, expires_ms));
             }
             committed.inspect_err(|error| tracing::debug!(?error, "not committed"))
         };
@@ -254,15 +271,17 @@ impl MetadService for Service {
             Some(id) => state.volume(id),
             None => Ok(None),
         })?;
-        found.ok_or_else(|| MetadError::NoSuchVolume(name.to_string()).into())
+        let found = found.ok_or_else(|| MetadError::NoSuchVolume(name.to_string()))?;
+        Ok(self.with_lease_expiry(found))
     }
 
     async fn volume_by_id(&self, _: &PeerIdentity, id: VolumeId) -> Result<Volume, CallError> {
-        self.require_volume(id)
+        Ok(self.with_lease_expiry(self.require_volume(id)?))
     }
 
     async fn volumes(&self, _: &PeerIdentity) -> Result<Vec<Volume>, CallError> {
-        self.read(|state| state.volumes())
+        let volumes = self.read(|state| state.volumes())?.into_iter();
+        Ok(volumes.map(|one| self.with_lease_expiry(one)).collect())
     }
 
     async fn records(

@@ -123,6 +123,10 @@ pub(super) async fn gather(
     let mut state = consensus
         .machine()
         .read(|state| state_view(state, now_ms))?;
+    memory.with_term(|term| {
+        let volumes = state.tails.values_mut().flatten();
+        volumes.for_each(|volume| term.holders.update_expiry(volume));
+    });
     let gaps = kits::gaps(&state.kits, &state.backends, &view.stored_backup);
     let gaps = memory.with_term(|term| term.kit_gaps.lasting(gaps, now_ms));
     let mut gaps = gaps.unwrap_or_default();

@@ -12,7 +12,7 @@ use super::{HeldLease, acquire_with_key};
 use crate::cluster::Cluster;
 use crate::error::MountError;
 use crate::store::layout::StateDir;
-use qsfs_proto::api::{MetadError, is_shared_holder};
+use qsfs_proto::api::{Lease, MetadError, is_shared_holder};
 use qsfs_zstor::id::{ClientId, VolumeId};
 use qsfs_zstor::key::VolumeKey;
 use qsfs_zstor::random::os_random;
@@ -88,9 +88,16 @@ pub(crate) async fn acquire_at_start(
                 first_seen = Some(lease);
                 None
             }
-            Some(lease) if first_seen.as_ref() != Some(&lease) => Some(
-                "acquire the lease from a running mount whose state directory is a copy of this one",
-            ),
+            // A new leader shows an earlier end of the lease, which is no renewal.
+            Some(lease)
+                if first_seen
+                    .as_ref()
+                    .is_some_and(|first: &Lease| lease.expires_ms > first.expires_ms) =>
+            {
+                Some(
+                    "acquire the lease from a running mount whose state directory is a copy of this one",
+                )
+            }
             _ => is_late.then_some("wait for the end of the volume's lease"),
         };
         if let Some(step) = step {

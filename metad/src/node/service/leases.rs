@@ -7,6 +7,10 @@
 //! from its holder, or its volume deleted, the leader also checks its own monotonic clock, after it has applied
 //! everything granted by earlier leaders. An explicit takeover skips this check.
 //!
+//! The leader's memory is therefore enough to renew a lease, and an idle cluster writes nothing: a round of heartbeats
+//! shows that no other leader was elected before the renewal arrived. Only while a request that may take the lease is
+//! undecided do renewals go through the log, which orders the two.
+//!
 //! On slow links the leader waits longer, up to a second lifetime. A writer pauses for a third of the lifetime between
 //! the answer to one renewal and the next renewal, so the rest of the time between two renewals is its round trip.
 
@@ -15,6 +19,8 @@ use qsfs_proto::round_trip::{RecentPeak, allowance_for};
 use qsfs_proto::server::RequestId;
 use qsfs_zstor::id::{ClientId, Epoch, VolumeId};
 use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -31,6 +37,8 @@ pub struct LeaseHolders {
     since: Instant,
     heard: BTreeMap<VolumeId, Instant>,
     renewals: BTreeMap<VolumeId, Renewals>,
+    /// The number of undecided requests that may take each lease.
+    contests: BTreeMap<VolumeId, Arc<AtomicUsize>>,
     /// The time that the links between the metad nodes add to deadlines. It also covers a holder that this leader has
     /// not heard yet.
     cluster_allowance: Duration,
@@ -41,8 +49,20 @@ pub struct LeaseHolders {
 struct Renewals {
     epoch: Epoch,
     newest: Instant,
+    /// The end of the lease in log time. The state has an earlier one if renewals were not logged.
+    expires_ms: u64,
     /// The longest recent time between two renewals.
     gap: RecentPeak,
+}
+
+/// A request that may take a lease. It counts until the end of the term unless it is decided, because its entry may
+/// still be committed.
+pub(super) struct Contest(Arc<AtomicUsize>);
+
+impl Contest {
+    pub(super) fn decide(self) {
+        self.0.fetch_sub(1, Ordering::AcqRel);
+    }
 }
 
 impl Default for LeaseHolders {
@@ -58,6 +78,7 @@ impl LeaseHolders {
             since: now,
             heard: BTreeMap::new(),
             renewals: BTreeMap::new(),
+            contests: BTreeMap::new(),
             cluster_allowance: Duration::ZERO,
         }
     }
@@ -74,14 +95,48 @@ impl LeaseHolders {
         *heard = at.max(*heard);
     }
 
+    /// Records a request that may take the lease. This must come before [`Self::may_take`].
+    pub(super) fn begin_contest(&mut self, volume: VolumeId) -> Contest {
+        self.contests
+            .retain(|_, count| count.load(Ordering::Acquire) > 0);
+        let count = self.contests.entry(volume).or_default();
+        count.fetch_add(1, Ordering::AcqRel);
+        Contest(Arc::clone(count))
+    }
+
+    /// Records a renewal that shall not be logged. Returns false if it must be.
+    pub(super) fn renew_unless_contested(&mut self, volume: VolumeId, at: Instant) -> bool {
+        let count = self.contests.get(&volume);
+        let is_contested = count.is_some_and(|count| count.load(Ordering::Acquire) > 0);
+        if !is_contested {
+            self.record_contact(volume, at);
+        }
+        !is_contested
+    }
+
+    /// Gives the lease of a volume from the state the end that the renewals of this term have granted.
+    pub(crate) fn update_expiry(&self, volume: &mut Volume) {
+        if let (Some(lease), Some(renewals)) = (&mut volume.lease, self.renewals.get(&volume.id))
+            && renewals.epoch == volume.epoch
+        {
+            lease.expires_ms = lease.expires_ms.max(renewals.expires_ms);
+        }
+    }
+
     /// Records a granted renewal that arrived at this time.
-    pub(super) fn record_renewal(&mut self, (volume, epoch): (VolumeId, Epoch), at: Instant) {
+    pub(super) fn record_renewal(
+        &mut self,
+        (volume, epoch): (VolumeId, Epoch),
+        at: Instant,
+        expires_ms: u64,
+    ) {
         match self.renewals.get_mut(&volume) {
             Some(renewals) if renewals.epoch == epoch => {
                 renewals
                     .gap
                     .record(at.saturating_duration_since(renewals.newest), at);
                 renewals.newest = renewals.newest.max(at);
+                renewals.expires_ms = expires_ms;
             }
             _ => {
                 let gap = RecentPeak::default();
@@ -90,6 +145,7 @@ impl LeaseHolders {
                     Renewals {
                         epoch,
                         newest: at,
+                        expires_ms,
                         gap,
                     },
                 );
@@ -151,6 +207,12 @@ pub(super) fn lease_taken_by(mutation: &Mutation) -> Option<VolumeId> {
             takeover: false,
             ..
         }
+        | Mutation::RollBack {
+            volume,
+            takeover: false,
+            ..
+        }
+        | Mutation::RemoveVolume { volume }
         | Mutation::DeleteVolume { volume } => Some(*volume),
         _ => None,
     }
@@ -237,13 +299,29 @@ mod tests {
             for _ in 0..3 {
                 now += TTL / 3 + Duration::from_millis(round_trip_ms);
                 holders.record_contact(volume(1), now);
-                holders.record_renewal((volume(1), Epoch(epoch)), now);
+                holders.record_renewal((volume(1), Epoch(epoch)), now, 0);
             }
             (0..100).find(|s| holders.may_take(volume(1), TTL, now + Duration::from_secs(*s)))
         };
         assert_eq!(seconds_until_free(1, 20), Some(33));
         assert_eq!(seconds_until_free(1, 2_050), Some(45));
         assert_eq!(seconds_until_free(2, 20), Some(33));
+    }
+
+    #[test]
+    fn renewals_are_logged_until_every_contest_is_decided() {
+        let mut holders = LeaseHolders::default();
+        let late = Instant::now() + TTL * 2;
+        let [first, second] = [(); 2].map(|()| holders.begin_contest(volume(1)));
+        // The outcome of this one stays unknown.
+        drop(holders.begin_contest(volume(2)));
+        first.decide();
+        assert!(!holders.renew_unless_contested(volume(1), late));
+        assert!(holders.may_take(volume(1), TTL, late));
+        second.decide();
+        assert!(holders.renew_unless_contested(volume(1), late));
+        assert!(!holders.may_take(volume(1), TTL, late + TTL));
+        assert!(!holders.renew_unless_contested(volume(2), late));
     }
 
     #[test]

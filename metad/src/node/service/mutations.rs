@@ -14,6 +14,9 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tracing::{Span, field};
 
+/// A leader of a lower level would remove or roll back a volume as soon as the logged end of its lease has passed.
+const UNLOGGED_RENEWALS_LEVEL: u32 = 13;
+
 /// Maximum number of datafile ids that a span shows: as many as a client commits at once.
 const SPAN_DATAFILES_MAX: usize = 64;
 
@@ -235,6 +238,16 @@ impl Service {
             parsed.map_err(|error| MetadError::Invalid(error.to_string()))?;
         }
         let report = self.take_report(&mut mutation);
+        let keep_report = || {
+            if let Some((volume, writer)) = report {
+                self.memory
+                    .with_term(|term| term.writers.insert(volume, writer));
+            }
+        };
+        if self.renew_in_memory(name, &mutation).await? {
+            keep_report();
+            return Ok(Applied::Done);
+        }
         self.check_lease(&mutation, &id).await?;
         let asked = Instant::now();
         let extended = leases::lease_extended_by(&mutation);
@@ -255,10 +268,7 @@ impl Service {
         }
         match proposed? {
             Reply::Applied(applied) => {
-                if let Some((volume, writer)) = report {
-                    self.memory
-                        .with_term(|term| term.writers.insert(volume, writer));
-                }
+                keep_report();
                 if let Applied::Epoch(epoch) = &applied {
                     tracing::info!(%epoch, "lease granted");
                 }
@@ -269,6 +279,30 @@ impl Service {
             }
             other => Err(MetadError::Unknown(format!("answered {other:?}")).into()),
         }
+    }
+
+    /// Renews a lease without an entry in the log ([`leases`]). Returns false if the mutation needs an entry.
+    async fn renew_in_memory(&self, name: &str, mutation: &Mutation) -> Result<bool, CallError> {
+        let Some((id, epoch)) = leases::lease_renewed_by(mutation) else {
+            return Ok(false);
+        };
+        let is_holder = || {
+            self.read(|state| match state.volume(id)? {
+                Some(volume) if volume.epoch == epoch && volume.lease.is_some() => {
+                    Ok(state.lease_holder(&volume)?.as_deref() == Some(name))
+                }
+                _ => Ok(false),
+            })
+        };
+        let renew = |term: &mut LeaderTerm| term.holders.renew_unless_contested(id, Instant::now());
+        if self.consensus.cluster_level() < UNLOGGED_RENEWALS_LEVEL
+            || !is_holder()?
+            || self.memory.with_term(renew) != Some(true)
+        {
+            return Ok(false);
+        }
+        self.consensus.barrier().await?;
+        is_holder()
     }
 
     /// Refuses to drain or retire a backend if the others could not meet the policy of a volume, unless the policy

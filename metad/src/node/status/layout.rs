@@ -95,8 +95,8 @@ impl<'a> Layout<'a> {
         };
         let then = match (self.copies.first(), &voters[..]) {
             (Some(copy), [main, ..]) if files.locations > 0 => format!(
-                "Without {other}, everything keeps working. Without {main}, {other} can read, and can write after `qsfs \
-                 takeover --apply` there.",
+                "Without {other}, everything keeps working. Without {main}, {other} can read, and can \
+                 write after `qsfs takeover --apply` there.",
                 other = copy.location,
                 main = main.location
             ),

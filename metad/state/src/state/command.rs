@@ -27,7 +27,7 @@ pub use crate::compat::command::*;
 /// Level 9: absences can be announced. Level 10: log time can be set back.
 /// Level 11: the authority can be replaced, and volumes have access rules and storage limits.
 /// Level 12: agents prove that they have the disks of their backends, and backends can move between agents.
-/// Level 13: a cluster can have a main location.
+/// Level 13: a cluster can have a main location, and leases are renewed without an entry.
 pub const FEATURE_LEVEL: u32 = 13;
 
 /// A command with its time and its request, as proposed to the log.
