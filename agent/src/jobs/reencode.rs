@@ -200,6 +200,9 @@ async fn store_shards(
             return Err(ReencodeError::NotOpen(shard.backend));
         }
     }
+    // A spinning disk needs many pieces for one sync.
+    let writes_max = JobLimits::default().job_bytes_max / u64::from(record.piece_bytes);
+    let mut writes = tokio::task::JoinSet::new();
     for row in 0..encoder.rows() {
         stores.traffic.heal.pass().await;
         let encoder = Arc::clone(&encoder);
@@ -211,12 +214,19 @@ async fn store_shards(
         };
         for (piece, target) in spawn_blocking(encode).await??.into_iter().zip(&targets) {
             hashes.add(&piece.header);
-            if let Some(store) = target {
-                store
-                    .set(&piece.header.key().to_bytes(), piece.value)
-                    .await?;
+            if let Some(store) = target.clone() {
+                let key = piece.header.key().to_bytes();
+                writes.spawn(async move { store.set(&key, piece.value).await });
+            }
+            if writes.len() as u64 >= writes_max
+                && let Some(stored) = writes.join_next().await
+            {
+                stored??;
             }
         }
+    }
+    while let Some(stored) = writes.join_next().await {
+        stored??;
     }
     Ok(hashes.all().expect("all rows were encoded"))
 }

@@ -27,6 +27,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+use tokio::sync::OwnedSemaphorePermit;
 
 #[doc(hidden)]
 pub use crate::compat::backends::*;
@@ -89,6 +90,18 @@ pub trait PieceStore: Send + Sync + 'static {
     async fn set_as(&self, _class: Class, key: &[u8], value: Bytes) -> Result<(), ClientError> {
         self.set(key, value).await
     }
+    /// Like [`Self::set_as`], but drops `memory` when the value is no longer needed, which may be long before it is
+    /// durable. The request is not repeated if the connection breaks.
+    #[doc(hidden)]
+    async fn set_and_release(
+        &self,
+        class: Class,
+        key: &[u8],
+        value: Bytes,
+        _memory: Arc<OwnedSemaphorePermit>,
+    ) -> Result<(), ClientError> {
+        self.set_as(class, key, value).await
+    }
     /// Like [`Self::tail`], but fails if the backend is silent for this long.
     async fn tail_within(
         &self,
@@ -120,6 +133,16 @@ pub trait PieceStore: Send + Sync + 'static {
 
 #[async_trait]
 impl PieceStore for ZdbClient {
+    async fn set_and_release(
+        &self,
+        class: Class,
+        key: &[u8],
+        value: Bytes,
+        memory: Arc<OwnedSemaphorePermit>,
+    ) -> Result<(), ClientError> {
+        Self::set_and_release(&self.with_class(class), key, value, memory).await
+    }
+
     async fn get(&self, key: &[u8]) -> Result<Option<Bytes>, ClientError> {
         Self::get(self, key).await
     }
@@ -247,6 +270,8 @@ pub struct Backends {
     failed: Mutex<BTreeMap<BackendId, Avoidance>>,
     full: Mutex<BTreeMap<BackendId, Instant>>,
     refreshed: tokio::sync::Mutex<Option<Instant>>,
+    /// Held by the upload that is sending a large datafile.
+    pub(crate) sending: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl std::fmt::Debug for Backends {
@@ -269,6 +294,7 @@ impl Backends {
             failed: Mutex::default(),
             full: Mutex::default(),
             refreshed: tokio::sync::Mutex::new(None),
+            sending: Arc::default(),
         }
     }
 

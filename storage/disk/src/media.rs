@@ -109,6 +109,9 @@ pub trait MediaFile: Send + Sync + std::fmt::Debug {
     fn read_uncached_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
         self.read_exact_at(buffer, offset)
     }
+    /// Ask the kernel to read these bytes into its cache.
+    #[doc(hidden)]
+    fn read_ahead(&self, _bytes: std::ops::Range<u64>) {}
     /// Ask the kernel to drop the synced pages of the file from its cache.
     fn drop_cached(&self) {}
     /// Keep the file readable through this handle even if its name is removed. Only the handles of `OpenFiles` need

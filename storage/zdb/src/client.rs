@@ -321,6 +321,32 @@ impl ZdbClient {
         }
     }
 
+    /// Like [`Self::set`], but drops the value and `held` as soon as the value is sent, and does not repeat the
+    /// request. [`ClientConfig::inflight_bytes`] does not apply, so that a slow disk can sync many values at once.
+    #[doc(hidden)]
+    pub async fn set_and_release(
+        &self,
+        key: &[u8],
+        value: Bytes,
+        held: impl Send + 'static,
+    ) -> Result<(), ClientError> {
+        struct Owner<T>(Bytes, T);
+        impl<T> AsRef<[u8]> for Owner<T> {
+            fn as_ref(&self) -> &[u8] {
+                &self.0
+            }
+        }
+        let request = Request::with_last(&[b"SET", key], Bytes::from_owner(Owner(value, held)));
+        let delivery = Delivery {
+            is_budgeted: false,
+            ..self.delivery(Class::Push, Retry::Never)
+        };
+        match self.pool.request(request, delivery).await? {
+            Value::Nil | Value::BulkString(_) | Value::Okay => Ok(()),
+            other => Err(self.unexpected_answer("SET", &other)),
+        }
+    }
+
     /// Append a value to a sequential namespace and return its new key.
     pub async fn append(&self, value: Bytes) -> Result<Bytes, ClientError> {
         let request = Request::with_last(&[b"SET", b""], value);
@@ -492,6 +518,7 @@ impl ZdbClient {
             class: self.class.unwrap_or(usual),
             answer_bytes: 0,
             retry,
+            is_budgeted: true,
             patience: self.patience,
         }
     }

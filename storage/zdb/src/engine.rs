@@ -24,6 +24,7 @@ mod commit;
 mod compact;
 mod damage;
 mod directory;
+mod disk_pace;
 mod disk_space;
 mod disk_waits;
 mod entry;

@@ -28,10 +28,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant, SystemTime};
+use tokio::sync::{OwnedMutexGuard, OwnedSemaphorePermit, Semaphore};
 use tracing::{Instrument, Span};
 
-/// Limit on the attempts to store a piece on one backend.
-const PIECE_TRIES: usize = 2;
+/// Limit on the rows that were sent and are not durable yet. A spinning disk needs this many pieces for one sync.
+const UNCONFIRMED_ROWS_MAX: usize = 64;
+/// A datafile with this many rows waits for its turn to be sent, unless no piece is stored for `STALLED_AFTER`.
+const LARGE_ROWS: u32 = 8;
+const STALLED_AFTER: Duration = Duration::from_secs(2);
 /// If a paced step takes longer than this, it is waiting for a distant or dead backend, and the next step may begin.
 const TURN_MAX: Duration = Duration::from_millis(20);
 /// Age limit of an upload. Agents delete pieces without a record after two days at the earliest, so an older upload may
@@ -190,6 +194,17 @@ struct Attempt<'a> {
     file: &'a LocalFile,
     /// The lock with which `paced` runs the steps of a push one at a time, unless the push is urgent.
     turn: tokio::sync::Mutex<()>,
+}
+
+/// What the rows share while they are sent to one set of backends.
+struct Pass {
+    /// The turn to send, until the last row is on its way.
+    sending: Mutex<Option<OwnedMutexGuard<()>>>,
+    /// A row has a permit until its last piece is sent.
+    rows_in_memory: Arc<Semaphore>,
+    /// The shards whose backend has not answered the newest piece.
+    doubted: Mutex<BTreeSet<usize>>,
+    failed: Mutex<BTreeMap<usize, ClientError>>,
 }
 
 impl Attempt<'_> {
@@ -373,15 +388,37 @@ impl Attempt<'_> {
         backends: &[BackendId],
     ) -> Result<BTreeMap<usize, ClientError>, TransferError> {
         let rows_at_once = (ROW_BYTES_MAX / (backends.len() * PIECE_BYTES as usize)).clamp(1, 16);
-        let failed: Mutex<BTreeMap<usize, ClientError>> = Mutex::default();
+        let pass = Pass {
+            sending: Mutex::new(self.wait_for_turn_to_send().await),
+            rows_in_memory: Arc::new(Semaphore::new(rows_at_once)),
+            doubted: Mutex::default(),
+            failed: Mutex::default(),
+        };
         let mut rows = stream::iter(0..self.upload.encoder.rows())
-            .map(|row| self.store_row(row, backends, &failed))
-            .buffer_unordered(rows_at_once);
+            .map(|row| self.store_row(row, backends, &pass))
+            .buffer_unordered(UNCONFIRMED_ROWS_MAX);
         while let Some(row) = rows.next().await {
             row?;
         }
         drop(rows);
-        Ok(failed.into_inner())
+        Ok(pass.failed.into_inner())
+    }
+
+    /// Large datafiles are sent one after the other. Otherwise their pieces would alternate on the disks, and a reader
+    /// of one would pass over the other. An upload that makes no progress is not waited for.
+    async fn wait_for_turn_to_send(&self) -> Option<OwnedMutexGuard<()>> {
+        if self.upload.encoder.rows() < LARGE_ROWS || self.context.may_pause(self.file) {
+            return None;
+        }
+        let mut turn = std::pin::pin!(Arc::clone(&self.context.backends.sending).lock_owned());
+        let stored_bytes = || self.context.stored_bytes.load(Ordering::Relaxed);
+        loop {
+            let before = stored_bytes();
+            match tokio::time::timeout(STALLED_AFTER, &mut turn).await {
+                Err(_) if stored_bytes() != before => {}
+                turn => return turn.ok(),
+            }
+        }
     }
 
     /// Runs one step. If the push is not urgent, steps run one at a time, with a pause after each.
@@ -416,37 +453,59 @@ impl Attempt<'_> {
         &self,
         row: u32,
         backends: &[BackendId],
-        failed: &Mutex<BTreeMap<usize, ClientError>>,
+        pass: &Pass,
     ) -> Result<(), TransferError> {
         let upload = self.upload;
         let is_wanted = |shard: usize| {
-            !upload.has(shard, row, backends[shard]) && !failed.lock().contains_key(&shard)
+            !upload.has(shard, row, backends[shard]) && !pass.failed.lock().contains_key(&shard)
         };
-        if !(0..backends.len()).any(is_wanted) {
-            return Ok(());
-        }
-        let pieces = self.paced(self.encode_row(row)).await?;
-        for piece in &pieces {
-            upload.progress.lock().hashes.add(&piece.header);
-        }
-        let wanted = pieces
-            .into_iter()
-            .enumerate()
-            .filter(|(shard, _)| is_wanted(*shard));
-        let stores = wanted.map(|(shard, piece)| {
-            let backend = backends[shard];
-            let store = async move {
-                match self.paced(self.store_piece(&piece, backend)).await {
-                    Ok(()) => self.note_stored(shard, row, backend),
-                    Err(error) => {
-                        upload.progress.lock().refused |= !is_silence(&error);
-                        failed.lock().entry(shard).or_insert(error);
+        // A piece is not kept until its answer arrives, so a second try encodes the row again.
+        for is_second_try in [false, true] {
+            let is_done = || !(0..backends.len()).any(is_wanted);
+            if is_done() {
+                break;
+            }
+            let memory = Arc::clone(&pass.rows_in_memory).acquire_owned().await;
+            let memory = Arc::new(memory.expect("the semaphore is never closed"));
+            if is_done() {
+                break;
+            }
+            let pieces = self.paced(self.encode_row(row)).await?;
+            if row + 1 == upload.encoder.rows() {
+                pass.sending.lock().take();
+            }
+            for piece in &pieces {
+                upload.progress.lock().hashes.add(&piece.header);
+            }
+            let wanted = pieces
+                .into_iter()
+                .enumerate()
+                .filter(|(shard, _)| is_wanted(*shard));
+            let stores = wanted.map(move |(shard, piece)| {
+                let (backend, memory) = (backends[shard], Arc::clone(&memory));
+                let is_last_try = is_second_try || pass.doubted.lock().contains(&shard);
+                let store = async move {
+                    let stored = self.store_piece(piece, backend, memory, is_last_try);
+                    match self.paced(stored).await {
+                        Ok(()) => {
+                            pass.doubted.lock().remove(&shard);
+                            self.note_stored(shard, row, backend);
+                        }
+                        // Storing the same value under the same key twice is harmless.
+                        Err(error) if is_silence(&error) && !is_last_try => {
+                            pass.doubted.lock().insert(shard);
+                        }
+                        Err(error) => {
+                            upload.progress.lock().refused |= !is_silence(&error);
+                            pass.failed.lock().entry(shard).or_insert(error);
+                        }
                     }
-                }
-            };
-            store.instrument(tracing::info_span!("store_piece", shard, %backend))
-        });
-        futures::future::join_all(stores).await;
+                };
+                store.instrument(tracing::info_span!("store_piece", shard, %backend))
+            });
+            let stores: Vec<_> = stores.collect();
+            futures::future::join_all(stores).await;
+        }
         Ok(())
     }
 
@@ -469,8 +528,10 @@ impl Attempt<'_> {
 
     async fn store_piece(
         &self,
-        piece: &EncodedPiece,
+        piece: EncodedPiece,
         backend: BackendId,
+        memory: Arc<OwnedSemaphorePermit>,
+        is_last_try: bool,
     ) -> Result<(), ClientError> {
         let backends = &self.context.backends;
         let unknown = || ClientError::Unreachable {
@@ -478,34 +539,30 @@ impl Attempt<'_> {
             reason: "metad does not list it".to_owned(),
         };
         let client = backends.client(backend).await.ok_or_else(unknown)?;
-        let key = piece.header.key().to_bytes();
+        let (key, bytes) = (piece.header.key().to_bytes(), piece.value.len());
         let class = if self.context.may_pause(self.file) {
             Class::Background
         } else {
             Class::Push
         };
-        for again in 0..PIECE_TRIES {
-            match client.set_as(class, &key, piece.value.clone()).await {
-                Ok(()) => {
-                    backends.note_ok(backend);
-                    qsfs_metrics::transferred("shards", "write", piece.value.len());
-                    backends.note_stored(backend, piece.value.len() as u64);
-                    return Ok(());
-                }
-                // Storing the same value under the same key twice is harmless.
-                Err(error) if is_silence(&error) && again + 1 < PIECE_TRIES => {}
-                Err(error) => {
-                    match &error {
-                        ClientError::Full { .. } | ClientError::ReadOnly { .. } => {
-                            backends.note_full(backend)
-                        }
-                        _ => backends.note_failed(backend),
-                    }
-                    return Err(error);
-                }
+        let stored = match is_last_try {
+            true => client.set_as(class, &key, piece.value),
+            false => client.set_and_release(class, &key, piece.value, memory),
+        };
+        let stored = stored.await;
+        match &stored {
+            Ok(()) => {
+                backends.note_ok(backend);
+                qsfs_metrics::transferred("shards", "write", bytes);
+                backends.note_stored(backend, bytes as u64);
             }
+            Err(error) if is_silence(error) && !is_last_try => {}
+            Err(ClientError::Full { .. } | ClientError::ReadOnly { .. }) => {
+                backends.note_full(backend);
+            }
+            Err(_) => backends.note_failed(backend),
         }
-        unreachable!("the last try returns")
+        stored
     }
 }
 

@@ -227,6 +227,13 @@ impl DatafileReader {
         kept.map_err(|source| self.shared.io("open", source))
     }
 
+    /// Begins to read these bytes into the page cache.
+    #[doc(hidden)]
+    pub fn read_ahead(&self, bytes: std::ops::Range<u64>) {
+        let end = bytes.end.min(self.len());
+        self.shared.file.read_ahead(bytes.start..end);
+    }
+
     /// Read the frame at an offset.
     pub fn read(&self, offset: u64) -> Result<Frame, DatafileError> {
         let mut raw = [0; FRAME_HEADER];

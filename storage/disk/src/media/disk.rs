@@ -195,6 +195,16 @@ impl MediaFile for DiskFile {
         }
     }
 
+    fn read_ahead(&self, bytes: std::ops::Range<u64>) {
+        // Linux cuts each request to the read-ahead of the device, which is 128 KiB by default.
+        const STEP_BYTES: usize = 128 << 10;
+        let step = std::num::NonZeroU64::new(STEP_BYTES as u64);
+        for offset in bytes.step_by(STEP_BYTES) {
+            // After a failure the reads only take longer.
+            let _ = rustix::fs::fadvise(&self.0, offset, step, rustix::fs::Advice::WillNeed);
+        }
+    }
+
     fn drop_cached(&self) {
         // After a failure the pages only stay longer.
         let _ = rustix::fs::fadvise(&self.0, 0, None, rustix::fs::Advice::DontNeed);

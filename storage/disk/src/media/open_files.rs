@@ -105,6 +105,12 @@ impl MediaFile for FileOnDemand {
         file.map_or(Ok(None), |file| file.read_cached_at(buffer, offset))
     }
 
+    fn read_ahead(&self, bytes: std::ops::Range<u64>) {
+        if let Ok(Some(file)) = self.open() {
+            file.read_ahead(bytes);
+        }
+    }
+
     fn length(&self) -> io::Result<u64> {
         self.open()?.map_or(Ok(0), |file| file.length())
     }

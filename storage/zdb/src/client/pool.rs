@@ -23,6 +23,8 @@ pub(super) struct Delivery {
     /// The expected size of a large answer; otherwise 0.
     pub(super) answer_bytes: usize,
     pub(super) retry: Retry,
+    /// False if the caller limits the memory of its requests, and their number.
+    pub(super) is_budgeted: bool,
     /// How long the connection may be silent; `None` for the configured `request_timeout`.
     pub(super) patience: Option<Duration>,
 }
@@ -113,7 +115,10 @@ impl Pool {
         let (lane, requested_at) = (&self.lanes[delivery.class as usize], Instant::now());
         // A request larger than the whole budget takes all of it. The wait ends, because every holder either moves
         // bytes or fails, and a failure also ends the requests that wait.
-        let bytes = request.bytes().max(delivery.answer_bytes);
+        let bytes = match delivery.is_budgeted {
+            true => request.bytes().max(delivery.answer_bytes),
+            false => 0,
+        };
         let units = bytes.div_ceil(BUDGET_UNIT).min(self.budget_units);
         let units = u32::try_from(units).unwrap_or(u32::MAX);
         let _admitted = lane.budget.acquire_many(units).await;
@@ -150,7 +155,7 @@ impl Pool {
     async fn send(
         &self,
         lane: &Lane,
-        request: Request,
+        mut request: Request,
         delivery: Delivery,
     ) -> Result<Value, ClientError> {
         let slot = match self.meter.is_fast(Instant::now()) {
@@ -170,7 +175,9 @@ impl Pool {
                 (Err(_), Some(interruption)) => return Err(self.unknown_outcome(&interruption)),
                 (Err(error), None) => return Err(error),
             };
-            let interruption = match pipeline.send(request.clone(), patience).await {
+            // A request that is not repeated gives its memory back when it is written.
+            let again = (first && delivery.retry == Retry::Once).then(|| request.clone());
+            let interruption = match pipeline.send(request, patience).await {
                 Ok(Value::ServerError(error)) => return Err(self.refusal(server_text(&error))),
                 Ok(value) => return Ok(value),
                 Err(interruption) => interruption,
@@ -182,9 +189,10 @@ impl Pool {
                 });
             }
             slot.discard(generation).await;
-            match interruption {
-                Interruption::Broken(_) if first && delivery.retry == Retry::Once => {
+            match (&interruption, again) {
+                (Interruption::Broken(_), Some(again)) => {
                     broken = Some(interruption);
+                    request = again;
                 }
                 _ => return Err(self.unknown_outcome(&interruption)),
             }

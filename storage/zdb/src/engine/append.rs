@@ -78,7 +78,10 @@ impl DatafileStore {
             .collect();
         let crcs: Vec<u32> = run.iter().map(|entry| entry.value_crc).collect();
         self.fill_ahead(writer, run);
-        let offsets = writer.active.append_summed(&frames, &crcs)?;
+        let offsets = match self.pace.is_slow() {
+            true => writer.active.append_batch(&frames)?,
+            false => writer.active.append_summed(&frames, &crcs)?,
+        };
         let mut state = self.state.write();
         let file = state.active;
         for (entry, offset) in run.iter_mut().zip(offsets) {

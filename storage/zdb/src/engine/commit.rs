@@ -16,6 +16,7 @@ use bytes::Bytes;
 use parking_lot::RwLock;
 use planner::{BatchPlanner, Repeated};
 use qsfs_disk::datafile::{SyncHandle, frame_bytes};
+use std::time::Instant;
 
 /// The requested change.
 #[derive(Debug, Clone)]
@@ -221,7 +222,10 @@ impl DatafileStore {
         let newest = batches.iter().rev().find_map(|batch| batch.sync.as_ref());
         let mut stored = self.check_running();
         if let (Ok(()), Some(handle)) = (&stored, newest) {
+            let began = Instant::now();
             stored = handle.sync().map(drop).map_err(EngineError::from);
+            let bytes = batches.iter().map(|batch| batch.bytes()).sum();
+            self.pace.note_sync(bytes, began.elapsed());
         }
         for batch in &mut batches {
             stored = stored.and_then(|()| self.publish(&batch.entries));

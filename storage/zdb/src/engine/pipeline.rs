@@ -9,11 +9,12 @@
 //! A separate sync thread pays off only for large values, where copying takes as long as the disk.
 
 use super::commit::StagedBatch;
+use super::disk_pace::DiskPace;
 use super::queue::QueuedBatch;
+use super::threads::PIPELINED_BYTES;
 use parking_lot::{Condvar, Mutex};
 
-/// Limits for batches that were appended but not synced.
-const IN_FLIGHT_BYTES_MAX: usize = 32 << 20;
+/// Limit for batches that were appended but not synced.
 const IN_FLIGHT_BATCHES_MAX: usize = 64;
 
 /// A batch, and the outcomes to answer if its sync succeeds.
@@ -42,9 +43,9 @@ impl Pipeline {
     }
 
     /// Hand a batch to the sync thread. Waits while the limits are reached.
-    pub(super) fn push(&self, batch: QueuedBatch, staged: StagedBatch) {
+    pub(super) fn push(&self, batch: QueuedBatch, staged: StagedBatch, bytes_max: usize) {
         let mut state = self.state.lock();
-        while state.bytes >= IN_FLIGHT_BYTES_MAX || state.batches >= IN_FLIGHT_BATCHES_MAX {
+        while state.bytes >= bytes_max || state.batches >= IN_FLIGHT_BATCHES_MAX {
             self.changed.wait(&mut state);
         }
         state.batches += 1;
@@ -54,8 +55,9 @@ impl Pipeline {
         self.changed.notify_all();
     }
 
-    /// All waiting batches in order; `None` once the pipeline is closed and empty.
-    pub(super) fn take(&self) -> Option<Vec<InFlight>> {
+    /// All waiting batches in order; `None` once the pipeline is closed and empty. While large values keep coming, a
+    /// slow disk waits for more of them.
+    pub(super) fn take(&self, pace: &DiskPace) -> Option<Vec<InFlight>> {
         let mut state = self.state.lock();
         while state.waiting.is_empty() {
             if state.closed {
@@ -63,6 +65,13 @@ impl Pipeline {
             }
             self.changed.wait(&mut state);
         }
+        let (linger, enough_bytes) = (pace.linger(), pace.unsynced_bytes_max() / 4 * 3);
+        while !linger.is_zero()
+            && !state.closed
+            && (PIPELINED_BYTES..enough_bytes as u64).contains(&(state.bytes as u64))
+            && state.batches < IN_FLIGHT_BATCHES_MAX
+            && !self.changed.wait_for(&mut state, linger).timed_out()
+        {}
         Some(std::mem::take(&mut state.waiting))
     }
 

@@ -7,6 +7,7 @@
 use super::compact::CompactionOutput;
 use super::damage::DamageReport;
 use super::directory::identities;
+use super::disk_pace::DiskPace;
 use super::disk_space::{FreeSpace, fit_to_disk};
 use super::entry::{KIND_COUNTERS, NamespaceCounters, PURPOSE};
 use super::header_copies::HeaderCopies;
@@ -74,6 +75,7 @@ pub(super) struct DatafileStore {
     /// When the directory was last checked successfully, in milliseconds since `opened`.
     pub(super) directory_checked_ms: AtomicU64,
     pub(super) opened: Instant,
+    pub(super) pace: DiskPace,
     /// Released by `close`, even if connections still refer to the namespace.
     lock: Mutex<Option<Box<dyn MediaLock>>>,
 }
@@ -218,6 +220,7 @@ impl DatafileStore {
             identity: RwLock::new(identities(&media, dir)?),
             directory_checked_ms: AtomicU64::new(0),
             opened: Instant::now(),
+            pace: DiskPace::default(),
             media,
             dir: dir.to_owned(),
             datafile_bytes: options.datafile_bytes,

@@ -17,7 +17,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 /// Smallest batch worth handing to the sync thread, in bytes and as a fraction of a datafile; the
 /// smaller one applies.
-const PIPELINED_BYTES: u64 = 512 << 10;
+pub(super) const PIPELINED_BYTES: u64 = 512 << 10;
 const PIPELINED_PART: u64 = 16;
 /// After this long without writes, the active datafile is marked as durable.
 const IDLE_AFTER: Duration = Duration::from_millis(500);
@@ -193,11 +193,12 @@ impl NamespaceInner {
         // With a single client there is nothing to append during the sync.
         let least = PIPELINED_BYTES.min(self.store.datafile_bytes / PIPELINED_PART);
         let large = staged.needs_sync() && staged.bytes() as u64 >= least;
-        let contended = syncer.contended || !self.queue.is_empty();
+        let contended = syncer.contended || !self.queue.is_empty() || self.store.pace.is_slow();
         if behind || (large && contended && syncer.ensure_started(self)) {
             syncer.contended = behind || !self.queue.is_empty();
             self.store.add_pending_keys(&staged);
-            self.pipeline.push(batch, staged);
+            let bytes_max = self.store.pace.unsynced_bytes_max();
+            self.pipeline.push(batch, staged, bytes_max);
             return;
         }
         self.disk_waits
@@ -208,7 +209,7 @@ impl NamespaceInner {
     }
 
     fn sync_loop(self: &Arc<Self>) {
-        while let Some(mut taken) = self.pipeline.take() {
+        while let Some(mut taken) = self.pipeline.take(&self.store.pace) {
             let staged = taken.iter_mut().map(|(_, staged)| staged);
             self.disk_waits
                 .during(|| self.store.sync_and_publish(staged));

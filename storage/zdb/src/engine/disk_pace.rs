@@ -1,0 +1,144 @@
+//! Adapts writes and reads to a disk that seeks. It loses 30 ms or more with each sync, and 10 ms with each jump
+//! between two readers, so it needs runs of several MiB.
+
+use parking_lot::Mutex;
+use std::collections::VecDeque;
+use std::ops::Range;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::time::Duration;
+
+/// A sync that takes this long has waited for the head of a disk.
+const SLOW_SYNC: Duration = Duration::from_millis(8);
+const LINGER_MAX: Duration = Duration::from_millis(100);
+/// The writes that wait for a sync should take the disk no longer than this, because clients give up on a silent
+/// server.
+const UNSYNCED_TIME_MAX: Duration = Duration::from_secs(2);
+const UNSYNCED_BYTES: Range<usize> = (8 << 20)..(32 << 20);
+
+/// Smaller values are no pieces of a long shard.
+const LARGE_VALUE_BYTES: u64 = 256 << 10;
+/// A read continues a run if it begins this near to the end of the run. Two writers may have taken turns in the file.
+const NEAR_BYTES: u64 = 2 << 20;
+/// A run is read ahead after this many reads, so that the first pieces of a file cost no more than themselves.
+const READS_BEFORE_AHEAD: u32 = 3;
+/// A shard of a datafile of the default size, with four data shards.
+const AHEAD_BYTES: u64 = 17 << 20;
+const RUNS_MAX: usize = 16;
+
+/// What a namespace has learned about its disk and its readers.
+#[derive(Debug, Default)]
+pub(super) struct DiskPace {
+    last_sync_us: AtomicU64,
+    unsynced_bytes_max: AtomicUsize,
+    /// The newest is last.
+    runs: Mutex<VecDeque<Run>>,
+}
+
+/// Reads that follow each other in one datafile.
+#[derive(Debug)]
+struct Run {
+    file: u32,
+    end: u64,
+    reads: u32,
+    ahead_end: u64,
+}
+
+impl DiskPace {
+    pub(super) fn note_sync(&self, bytes: usize, took: Duration) {
+        let took_us = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
+        self.last_sync_us.store(took_us, Ordering::Relaxed);
+        let bytes_max = bytes as u128 * UNSYNCED_TIME_MAX.as_micros() / took.as_micros().max(1);
+        let bytes_max = usize::try_from(bytes_max).unwrap_or(usize::MAX);
+        self.unsynced_bytes_max.store(bytes_max, Ordering::Relaxed);
+    }
+
+    /// Whether values should go through the page cache, which writes them as one run. With direct I/O, the pages
+    /// between two values are written later, and cost a seek each.
+    pub(super) fn is_slow(&self) -> bool {
+        self.last_sync() >= SLOW_SYNC
+    }
+
+    fn last_sync(&self) -> Duration {
+        Duration::from_micros(self.last_sync_us.load(Ordering::Relaxed))
+    }
+
+    /// For how long a sync waits for the next large value of a stream, which could share it.
+    pub(super) fn linger(&self) -> Duration {
+        match self.is_slow() {
+            true => (self.last_sync() / 3).min(LINGER_MAX),
+            false => Duration::ZERO,
+        }
+    }
+
+    /// The limit on the bytes that were appended and are not synced.
+    pub(super) fn unsynced_bytes_max(&self) -> usize {
+        let measured = self.unsynced_bytes_max.load(Ordering::Relaxed);
+        measured.clamp(UNSYNCED_BYTES.start, UNSYNCED_BYTES.end)
+    }
+
+    /// Notes a read that has to wait for the disk. Returns the bytes of the datafile that should be read with it.
+    /// `end_before` returns where the values that belong to this one end, within a limit.
+    pub(super) fn note_read(
+        &self,
+        file: u32,
+        read: Range<u64>,
+        end_before: impl FnOnce(u64) -> u64,
+    ) -> Option<Range<u64>> {
+        if read.end - read.start < LARGE_VALUE_BYTES {
+            return None;
+        }
+        let mut runs = self.runs.lock();
+        let continued = runs.iter().rposition(|run| {
+            run.file == file
+                && read.end + NEAR_BYTES >= run.end
+                && read.start <= run.end.max(run.ahead_end) + NEAR_BYTES
+        });
+        let mut run = continued.and_then(|at| runs.remove(at)).unwrap_or(Run {
+            file,
+            end: 0,
+            reads: 0,
+            ahead_end: 0,
+        });
+        run.end = run.end.max(read.end);
+        run.reads = run.reads.saturating_add(1);
+        let ahead = (run.reads >= READS_BEFORE_AHEAD && read.end > run.ahead_end).then(|| {
+            run.ahead_end = end_before(read.start + AHEAD_BYTES);
+            read.start..run.ahead_end
+        });
+        if runs.len() == RUNS_MAX {
+            runs.pop_front();
+        }
+        runs.push_back(run);
+        ahead
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const PIECE: u64 = 512 << 10;
+
+    #[test]
+    fn two_sequential_readers_get_long_runs_and_scattered_reads_get_none() {
+        let pace = DiskPace::default();
+        let read = |file, piece: u64| {
+            pace.note_read(file, piece * PIECE..(piece + 1) * PIECE, |limit| limit)
+        };
+        let runs = (0..128).flat_map(|piece| [read(1, piece), read(2, piece)]);
+        assert_eq!(runs.flatten().count(), 2 * 4);
+        assert!((0..100).all(|number| read(3, number * 7_919 % 500 * 8).is_none()));
+    }
+
+    #[test]
+    fn a_very_slow_disk_gets_less_to_sync() {
+        let pace = DiskPace::default();
+        pace.note_sync(16 << 20, Duration::from_millis(150));
+        assert_eq!(
+            (pace.is_slow(), pace.unsynced_bytes_max()),
+            (true, 32 << 20)
+        );
+        pace.note_sync(16 << 20, Duration::from_secs(8));
+        assert_eq!(pace.unsynced_bytes_max(), 8 << 20);
+    }
+}
