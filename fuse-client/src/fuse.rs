@@ -66,8 +66,6 @@ use tokio::sync::watch;
 use waits::Waits;
 use workers::Workers;
 
-/// The kernel's read-ahead per open file, set after mounting.
-const READ_AHEAD_KIB: u32 = 4096;
 /// Time for which the kernel caches names and attributes if the mount is the only writer.
 const WRITER_TTL: Duration = Duration::from_secs(24 * 3600);
 /// Time for which the kernel caches the names and attributes of a follower, whose files the writer changes.
@@ -507,7 +505,7 @@ fn raise_read_ahead(mount_point: &Path) {
         let minor = nix::sys::stat::minor(device);
         std::fs::write(
             format!("/sys/class/bdi/{major}:{minor}/read_ahead_kb"),
-            READ_AHEAD_KIB.to_string(),
+            (qsfs_fs::read_ahead::KERNEL_READ_AHEAD_BYTES >> 10).to_string(),
         )
     };
     if let Err(error) = raise() {

@@ -14,8 +14,15 @@ pub const READ_AHEAD_BYTES_MAX: u64 = 72 << 20;
 /// Distance from the last read within which a read counts as sequential. The kernel's own read-ahead sends several
 /// requests at once, in any order.
 pub const NEAR_BYTES: u64 = 8 << 20;
-/// Bytes that must be read in sequence before anything is read ahead. From there on, the read-ahead grows with the
-/// square of the bytes read: reading only the beginning of a file costs little, and a long read soon uses all
+/// The kernel's own read-ahead, for each open file. 4 MiB would read cached files a tenth faster, but a program that
+/// wants one MiB would then fetch four.
+#[doc(hidden)]
+pub const KERNEL_READ_AHEAD_BYTES: u64 = 768 << 10;
+/// The first bytes prove nothing: the kernel is up to twice its read-ahead before a program that may only want the
+/// first MiB, as a media server does when it scans a library.
+const UNPROVEN_BYTES: u64 = (1 << 20) + 2 * KERNEL_READ_AHEAD_BYTES;
+/// Further bytes that must be read in sequence before anything is read ahead. From there on, the read-ahead grows with
+/// the square of the bytes read: reading only the beginning of a file costs little, and a long read soon uses all
 /// locations.
 const PROOF_BYTES: u64 = 512 << 10;
 /// Maximum step by which read-ahead is extended. Below this limit, a step is half the size of the read-ahead.
@@ -53,7 +60,8 @@ impl SequentialReads {
             return None;
         };
         position.advance(read.start, now);
-        let window = (self.read_bytes / PROOF_BYTES).saturating_mul(self.read_bytes);
+        let proven_bytes = self.read_bytes.saturating_sub(UNPROVEN_BYTES);
+        let window = (proven_bytes / PROOF_BYTES).saturating_mul(self.read_bytes);
         let window = window.min(READ_AHEAD_BYTES_MAX);
         let ahead = self.read_end.max(self.ahead_end)..self.read_end.saturating_add(window);
         if ahead.end <= ahead.start.saturating_add((window / 2).min(STEP_BYTES_MAX)) {
@@ -76,7 +84,7 @@ mod tests {
         let mut requested = None::<u64>;
         for start in (0..1_000).map(|index| index * READ) {
             if let Some((_, ahead)) = reads.note(start..start + READ, Instant::now()) {
-                assert!(start + READ >= PROOF_BYTES);
+                assert!(start + READ >= UNPROVEN_BYTES + PROOF_BYTES);
                 assert_eq!(ahead.start, requested.unwrap_or(start + READ));
                 assert!(ahead.end - (start + READ) <= READ_AHEAD_BYTES_MAX);
                 requested = Some(ahead.end);
@@ -89,7 +97,7 @@ mod tests {
     fn a_seek_ends_the_read_ahead() {
         let mut reads = SequentialReads::default();
         let mut read = |start| reads.note(start..start + READ, Instant::now());
-        let last = (0..20).filter_map(|index| read(index * READ)).last();
+        let last = (0..40).filter_map(|index| read(index * READ)).last();
         let reader = last.map(|(reader, _)| Arc::downgrade(&reader));
         assert!(read(1 << 30).is_none());
         assert_eq!(reader.map(|reader| reader.strong_count()), Some(0));
