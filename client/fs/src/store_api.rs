@@ -164,6 +164,12 @@ pub trait Store: Send + Sync + 'static {
         let _ = (local_bytes, missing_bytes);
     }
 
+    /// Notes that a program has read these bytes from a cache above the store.
+    #[doc(hidden)]
+    fn note_read(&self, datafile: DatafileId, bytes: std::ops::Range<u64>) {
+        let _ = (datafile, bytes);
+    }
+
     /// Announces that the writer has copied the bytes at `source`, and that files are about to refer to the copy. A
     /// store that has cached these bytes can keep them for the new place.
     fn note_move(&self, source: (DatafileId, u64), copy: &DataExtent) {

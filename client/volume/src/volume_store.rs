@@ -385,6 +385,14 @@ impl Store for VolumeStore {
         self.cache.count_read(local_bytes, missing_bytes);
     }
 
+    fn note_read(&self, datafile: DatafileId, bytes: std::ops::Range<u64>) {
+        if let Some(file) = self.local.catalog().get(datafile) {
+            file.usage.lock().note_read(bytes);
+        } else if let Some(read_cache) = self.cache.read_cache() {
+            read_cache.note_read(datafile, bytes);
+        }
+    }
+
     fn note_move(&self, source: (DatafileId, u64), copy: &DataExtent) {
         self.cache.follow_move(source, copy);
     }

@@ -71,6 +71,7 @@ impl FileSystem {
     ) -> Result<bool, FsError> {
         let _naming = self.writes.read();
         self.writable()?;
+        self.open_files.note_access(ino);
         if data.is_empty() {
             return Ok(false);
         }
@@ -181,6 +182,7 @@ impl FileSystem {
         let end = end.min(size);
         let bytes = to_usize(end.saturating_sub(offset));
         let mut missing = Vec::new();
+        self.open_files.note_access(ino);
         if ino.dated() == Some(DatedInode::Marker) {
             buffer[..bytes].copy_from_slice(&MARKER_CONTENT[to_usize(end) - bytes..to_usize(end)]);
             return Ok(ContentsRead { bytes, missing });
@@ -222,6 +224,18 @@ impl FileSystem {
             });
         }
         Ok(ContentsRead { bytes, missing })
+    }
+
+    /// Tells the store that a program has probably read a file from the kernel's page cache. Otherwise the files that
+    /// are used most would look unused, and be evicted first.
+    pub(super) fn note_read_from_page_cache(&self, ino: Ino) {
+        const BYTES_MAX: u64 = 32 << 20;
+        const EXTENTS_MAX: usize = 64;
+        let extents = self.extents(ino, 0, BYTES_MAX, EXTENTS_MAX);
+        for run in runs(&extents.unwrap_or_default(), 0, BYTES_MAX) {
+            self.store
+                .note_read(run.datafile, run.offset..run.offset + run.bytes);
+        }
     }
 
     /// Reads one byte without affecting read-ahead, because no program asked for the byte. Returns `None` if the byte

@@ -435,6 +435,9 @@ impl FileSystem {
 
     /// Closes a file. If it has no names, the last close removes it.
     pub fn release(&self, ino: Ino, now: Time) -> Result<(), FsError> {
+        if self.open_files.is_last_without_access(ino) {
+            self.note_read_from_page_cache(ino);
+        }
         self.snapshot_file_closed(ino);
         if self.open_files.close(ino) && !self.is_shared() {
             self.reap(ino, now)?;

@@ -22,6 +22,8 @@ struct OpenFile {
     count: u64,
     /// Whether the file lost its last name while it was open.
     orphan: bool,
+    /// Whether a read or a write has reached the mount.
+    is_accessed: bool,
     reads: SequentialReads,
 }
 
@@ -82,7 +84,7 @@ impl OpenFiles {
                 unnamed: file.unnamed,
                 count: file.count,
                 orphan: file.orphan,
-                reads: SequentialReads::default(),
+                ..OpenFile::default()
             };
             self.files.lock().insert(file.ino, open);
         }
@@ -118,6 +120,20 @@ impl OpenFiles {
     /// Whether the file is open, was created without a name, and has not been unlinked since.
     pub(super) fn is_unnamed(&self, ino: Ino) -> bool {
         self.files.lock().get(&ino).is_some_and(|file| file.unnamed)
+    }
+
+    pub(super) fn note_access(&self, ino: Ino) {
+        if let Some(file) = self.files.lock().get_mut(&ino) {
+            file.is_accessed = true;
+        }
+    }
+
+    /// Whether the file has one handle, and no read or write has reached the mount since the file was opened.
+    pub(super) fn is_last_without_access(&self, ino: Ino) -> bool {
+        let files = self.files.lock();
+        files
+            .get(&ino)
+            .is_some_and(|file| file.count == 1 && !file.is_accessed)
     }
 
     /// Closes a handle. Returns true if it was the last handle of a file without names.

@@ -7,7 +7,8 @@ pub(crate) const BLOCK_BYTES: u64 = 16 << 10;
 /// After a pause of this many microseconds, a read in a block that was read in part counts as a second use.
 const PAUSE_US: u64 = 300_000_000;
 
-/// When a local copy was last used, and whether any of its bytes were read twice.
+/// When a local copy was last used, and whether it is in regular use: some of its bytes were read three times, or again
+/// after a pause. Two reads in a row prove nothing, because a scan often reads the head of a file before the whole.
 ///
 /// A block counts as read when its last byte is read. So a program that reads many small files in one block, each of
 /// them once, does not make the block look reused. A small file that contains no such byte is recognised when it is
@@ -25,6 +26,8 @@ pub(crate) struct Usage {
 struct BlockBits {
     /// The last byte was read.
     read: u64,
+    /// The last byte was read twice.
+    read_again: u64,
     /// Any byte was read.
     touched: u64,
 }
@@ -38,10 +41,11 @@ impl Usage {
         }
     }
 
-    /// Returns the usage of a copy from an earlier mount. Its `blocks` count as read once.
+    /// Returns the usage of a copy from an earlier mount. The next read of its `blocks` counts as regular use.
     pub(crate) fn restored(last_used_us: u64, is_reused: bool, blocks: usize) -> Self {
         let all = BlockBits {
             read: u64::MAX,
+            read_again: u64::MAX,
             touched: u64::MAX,
         };
         Self {
@@ -64,7 +68,8 @@ impl Usage {
             self.is_reused |= is_after_pause && bits.touched & bit != 0;
             bits.touched |= bit;
             if block < range.end / BLOCK_BYTES {
-                self.is_reused |= bits.read & bit != 0;
+                self.is_reused |= bits.read_again & bit != 0;
+                bits.read_again |= bits.read & bit;
                 bits.read |= bit;
             }
         }
@@ -102,11 +107,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn small_files_that_are_read_once_in_any_order_are_not_reused() {
+    fn small_files_that_are_read_once_or_twice_in_any_order_are_not_reused() {
         let mut usage = Usage::new();
         for file in (0..1_000).map(|index| index * 7 % 1_000) {
             usage.note_read(file * 3_000..(file + 1) * 3_000);
         }
+        usage.note_read(0..BLOCK_BYTES);
         assert!(!usage.is_reused);
         usage.note_read(0..BLOCK_BYTES);
         assert!(usage.is_reused);

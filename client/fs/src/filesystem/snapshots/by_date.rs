@@ -1,8 +1,8 @@
 //! `.snapshots/by-date`: the snapshots under names that people can read, such as `2026-12-24 18.00`.
 //!
 //! The directory is not listed, and people reach it through a symlink with a name of their choice. Its entries are
-//! symlinks too, so `du` and `rsync` enter no snapshot. Media servers follow symlinks, and so the directory also has the
-//! files that tell them to stay out. Nothing here is stored: the names follow the time zone of the mount.
+//! symlinks too, so `du` and `rsync` enter no snapshot. Media servers follow symlinks, and so the directory also has
+//! the files that tell them to stay out. Nothing here is stored: the names follow the time zone of the mount.
 
 use crate::filesystem::names::DirectoryEntry;
 use crate::filesystem::{FileSystem, FsError, NAME_BYTES_MAX};

@@ -71,11 +71,11 @@ fn extents_of(session: &Session, name: &str) -> Vec<qsfs_fs::namespace::FileExte
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_scan_of_the_volume_spares_what_was_read_twice_and_what_is_pinned() {
+async fn a_scan_of_the_volume_spares_what_is_in_regular_use_and_what_is_pinned() {
     let cluster = FakeCluster::new("2+1", 0, 1);
     let temp = tempfile::tempdir().unwrap();
     let writer = begin(&cluster, &temp.path().join("writer")).await;
-    let names = ["daily", "pinned", "once", "archive"];
+    let names = ["daily", "pinned", "twice", "archive"];
     let data = [
         contents(0, 2 * MIB),
         contents(1, MIB),
@@ -92,7 +92,15 @@ async fn a_scan_of_the_volume_spares_what_was_read_twice_and_what_is_pinned() {
         (one.datafile, vec![whole])
     });
     reader.cache().set_pinned(pinned.collect());
-    for file in [0, 0, 1, 2, 3] {
+    fetches(&reader, "daily", &data[0]).await;
+    // The kernel serves the next reads from its cache, so the mount only sees that the file is opened.
+    let filesystem = &reader.filesystem;
+    let daily = filesystem.lookup(Ino::ROOT, b"daily").unwrap().unwrap().ino;
+    for _ in 0..2 {
+        filesystem.open(daily).unwrap();
+        filesystem.release(daily, Default::default()).unwrap();
+    }
+    for file in [1, 2, 2, 3] {
         fetches(&reader, names[file], &data[file]).await;
     }
     assert_eq!(
@@ -276,7 +284,7 @@ async fn a_warmed_tree_displaces_reused_copies_instead_of_its_own_beginning() {
 async fn moved_data_keeps_its_usage() {
     let (cluster, temp) = cluster_with(&[("daily", 1), ("other", 2)]).await;
     let reader = follower(&cluster, temp.path(), 20).await;
-    for _ in 0..2 {
+    for _ in 0..3 {
         fetches(&reader, "daily", &contents(1, MIB)).await;
     }
     let source = extents_of(&reader, "daily")[0];
