@@ -175,8 +175,8 @@ pub(crate) enum QsfsCommand {
     Status(status::StatusArguments),
     /// Print cluster health in one line, for monitoring; exit code: 0 ok, 1 warning, 2 critical, 3 unknown
     Health {
-        /// Instead, check that the processes answer which `qsfs init` or `qsfs join` has set up on this machine. DATA is
-        /// the directory of that command [default: /var/lib/qsfs]
+        /// Instead, check that the processes answer which `qsfs init` or `qsfs join` has set up on this machine. DATA
+        /// is the directory of that command [default: /var/lib/qsfs]
         #[arg(long, value_name = "DATA", require_equals = true)]
         local: Option<Option<PathBuf>>,
     },

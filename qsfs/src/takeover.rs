@@ -117,8 +117,8 @@ async fn plan_without_main(connection: &ClusterConnection, here: &LocationName) 
         if volume.loss_budget.locations == 0 {
             let _ = write!(
                 warnings,
-                "\nWarning: not all files of {} survive the loss of a location. Some or all cannot be read until {main} \
-                 returns",
+                "\nWarning: not all files of {} survive the loss of a location. Some or all cannot be read \
+                 until {main} returns",
                 volume.name
             );
         }
@@ -126,7 +126,8 @@ async fn plan_without_main(connection: &ClusterConnection, here: &LocationName) 
     format!(
         "make {here} the main home, and continue from its copy{age}\n\
          No leader answers. If only the link is broken, {main} goes on writing, and the two homes do not see each\n\
-         other's changes. When they meet again, {here} wins, and what only {main} has is kept there as stranded data{warnings}"
+         other's changes. When they meet again, {here} wins, and what only {main} has is kept there as stranded \
+         data{warnings}"
     )
 }
 
@@ -183,8 +184,8 @@ async fn wait_for_mount(data: &Path) -> anyhow::Result<()> {
     {
         if Instant::now() > deadline {
             bail!(
-                "{} is not writable yet. The former writer may still be pushing, which `qsfs status` shows; otherwise see \
-                 the log of the mount",
+                "{} is not writable yet. The former writer may still be pushing, which `qsfs status` shows; \
+                 otherwise see the log of the mount",
                 dir.display()
             );
         }

@@ -42,7 +42,8 @@ pub(crate) struct InitArguments {
 
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Examples:\n  qsfs join TOKEN --location parents --disk /disks/a --kit photos.kit\n  qsfs join --kit photos.kit"
+    after_help = "Examples:\n  qsfs join TOKEN --location parents --disk /disks/a --kit photos.kit\n  qsfs join \
+                  --kit photos.kit"
 )]
 pub(crate) struct JoinArguments {
     /// The token that the previous machine has printed. A machine without disks needs only a kit

@@ -54,7 +54,9 @@ pub(super) async fn listen(machine: &Machine) -> anyhow::Result<Vec<(TcpListener
     let mut listeners = Vec::new();
     for DaemonAddresses { listen, advertise } in metad.into_iter().chain(agent) {
         let listener = TcpListener::bind(listen).await.with_context(|| {
-            format!("cannot listen on {listen}; stop the program that uses it, or choose others with --port or --listen")
+            format!(
+                "cannot listen on {listen}; stop the program that uses it, or choose others with --port or --listen"
+            )
         })?;
         listeners.push((listener, advertise.unwrap_or_else(|| listen.to_string())));
     }

@@ -1,4 +1,4 @@
-//! The processes of a machine, whether systemd or the [supervisor](super::supervisor) runs them.
+//! The processes of a machine, whether systemd or the [supervisor] runs them.
 
 use super::file::{Machine, MountMode};
 use super::{DATA_DIR, supervisor, systemd};

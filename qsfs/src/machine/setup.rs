@@ -174,7 +174,8 @@ impl Setup {
         tokio::select! {
             biased;
             () = answers => Ok(()),
-            _ = failures.changed() => bail!("the {service} did not start; its message is above. Solve that, and repeat this command"),
+            _ = failures.changed() => bail!("the {service} did not start; its message is above. Solve that, and \
+                repeat this command"),
         }
     }
 
@@ -254,7 +255,9 @@ impl Setup {
         let machine = &self.machine;
         let token = match machine.has_metad {
             true => crate::token::create(&self.admin()?, Role::Agent, OWN_TOKEN_TTL).await?,
-            false => token.context("a machine with disks needs a token; give the one that the previous machine has printed")?,
+            false => token.context(
+                "a machine with disks needs a token; give the one that the previous machine has printed",
+            )?,
         };
         if !machine.agent_exists() {
             // An attempt that got no certificate has left only its options, which may have been the mistake.
@@ -409,7 +412,8 @@ impl Setup {
         if let Some(kit) = &machine.kit {
             writeln!(
                 text,
-                "\nThe recovery kit is {}.\nCopy it to a place outside this home, such as a password manager or a USB stick.\n\
+                "\nThe recovery kit is {}.\nCopy it to a place outside this home, such as a password manager or \
+                 a USB stick.\n\
                  Without the kit, nobody can read the volume. With it, anybody can.",
                 kit.display()
             )?;

@@ -58,7 +58,8 @@ fn seal(dir: &Path) {
         )?)
     };
     if let Err(error) = set_flag() {
-        tracing::info!(%error, "the mount point takes files while the volume is not mounted; `chattr +i` prevents that");
+        tracing::info!(%error, "the mount point takes files while the volume is not mounted; `chattr +i` \
+                                prevents that");
     }
 }
 

@@ -93,13 +93,16 @@ impl Walk {
     fn entry(&mut self, from: &Path, to: &Path) -> anyhow::Result<()> {
         let original = match from.symlink_metadata() {
             Ok(original) => original,
-            Err(error) => return Ok(self.leave(from, error)),
+            Err(error) => {
+                self.leave(from, error);
+                return Ok(());
+            }
         };
         match self.why_it_belongs_here(from, &original) {
-            Some(why) => Ok(notice(&printable(&format!(
-                "{} stays: {why}",
-                from.display()
-            )))),
+            Some(why) => {
+                notice(&printable(&format!("{} stays: {why}", from.display())));
+                Ok(())
+            }
             None if original.is_dir() => self.directory(from, original, to),
             None => self.file(from, original, to),
         }
@@ -124,7 +127,10 @@ impl Walk {
         });
         let (copy, mut names) = match prepared {
             Ok(prepared) => prepared,
-            Err(error) => return Ok(self.leave(from, error)),
+            Err(error) => {
+                self.leave(from, error);
+                return Ok(());
+            }
         };
         if matches!(
             copy,
@@ -157,17 +163,19 @@ impl Walk {
         let exists = to.symlink_metadata().is_ok();
         let file = if let Some(mut known) = self.linked.remove(&original.ino()) {
             known.is_own &= !exists;
-            match exists
-                .then_some(Ok(()))
-                .unwrap_or_else(|| fs::hard_link(&known.names[0].1, to))
-            {
+            let linked = match exists {
+                true => Ok(()),
+                false => fs::hard_link(&known.names[0].1, to),
+            };
+            match linked {
                 Ok(()) => known.names.push(name),
                 Err(error) => self.leave(from, error),
             }
             known
         } else {
             if !exists && let Err(error) = self.copy_when_there_is_room(from, &original, to)? {
-                return Ok(self.leave(from, error));
+                self.leave(from, error);
+                return Ok(());
             }
             Copied {
                 names: vec![name],

@@ -1,8 +1,8 @@
 //! Ends a mount that only idle containers still have.
 //!
 //! A container with a directory of the volume has a copy of the mount in its own namespace. After an unmount on the
-//! host, that copy would keep the process alive, and with it the lease and the state directory, so that the volume could
-//! not be mounted again.
+//! host, that copy would keep the process alive, and with it the lease and the state directory, so that the volume
+//! could not be mounted again.
 
 use crate::mount_users::{self, Device};
 use crate::output::notice;

@@ -1,5 +1,5 @@
-//! `qsfs init`, `qsfs join` and `qsfs takeover`, on machines that run in the foreground. `packaging/test/homes` does the
-//! same with services, a container and slow links.
+//! `qsfs init`, `qsfs join` and `qsfs takeover`, on machines that run in the foreground. `packaging/test/homes` does
+//! the same with services, a container and slow links.
 
 mod machine;
 mod set_up;

@@ -12,8 +12,9 @@ use std::fs::{self, File};
 use std::time::Duration;
 
 /// Lists everything that a move must keep.
-const DESCRIBE: &str = "find . -mindepth 1 ! -type d -printf '%p %y %m %U %G %n %s %T@ %l\\n' -o -printf '%p %m %T@\\n' | sort
-                        find . -type f -exec sha256sum {} + | sort";
+const DESCRIBE: &str =
+    "find . -mindepth 1 ! -type d -printf '%p %y %m %U %G %n %s %T@ %l\\n' -o -printf '%p %m %T@\\n' | sort
+     find . -type f -exec sha256sum {} + | sort";
 
 #[test]
 fn a_tree_keeps_its_attributes_and_doubtful_originals_stay() {
@@ -23,7 +24,8 @@ fn a_tree_keeps_its_attributes_and_doubtful_originals_stay() {
     let source = cluster.scratch("source");
     shell(
         &source,
-        "mkdir -p a/b empty; head -c 3000000 /dev/urandom > a/large; echo x > 'a/b/two words'; : > nothing; ln a/large hard
+        "mkdir -p a/b empty; head -c 3000000 /dev/urandom > a/large; echo x > 'a/b/two words'; : > nothing; \
+         ln a/large hard
          ln -s missing link; mkfifo pipe; truncate -s 20M sparse; echo end >> sparse; chmod 440 a/large; chmod 750 a/b
          touch -d 2001-02-03 a/b 'a/b/two words' a",
     );

@@ -69,7 +69,8 @@ fn the_folder_shows_local_dates_and_hides_the_snapshots_from_tree_walks() {
             "*\n*\n"
         );
         assert_eq!(shell(&dir, "ls .snapshots | grep date || true"), "");
-        let refused = "touch Earlier/new || rm Earlier/.ignore || (echo > Earlier/.ignore) || chmod 777 Earlier/ || echo refused";
+        let refused = "touch Earlier/new || rm Earlier/.ignore || (echo > Earlier/.ignore) || chmod 777 \
+                       Earlier/ || echo refused";
         assert_eq!(shell(&dir, refused), "refused\n");
         cluster.run("umount ~/family").ok();
     }

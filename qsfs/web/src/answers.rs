@@ -34,7 +34,8 @@ pub(crate) fn safety(status: &Status) -> (StatusVerdict, String) {
     };
     let is_late = |volume: &VolumeStatus| volume.at_risk_bytes > 0 && volume.at_risk_age_s > LATE_S;
     if has_finding(status, &[FindingKind::NoQuorum]) {
-        (Critical, "That is not known now, because the machines that keep the records do not answer. Nothing new is stored until they do.".into())
+        (Critical, "That is not known now, because the machines that keep the records do not answer. Nothing \
+                    new is stored until they do.".into())
     } else if let Some(names) = names(status, |volume| volume.unreadable > 0) {
         (
             Critical,
@@ -76,7 +77,11 @@ pub(crate) fn safety(status: &Status) -> (StatusVerdict, String) {
             "Yes. All stored files can be read, and have their full protection.".into(),
         )
     } else {
-        (status.verdict, "All stored files can be read and have their full protection, but something else needs you.".into())
+        (
+            status.verdict,
+            "All stored files can be read and have their full protection, but something else needs you."
+                .into(),
+        )
     }
 }
 

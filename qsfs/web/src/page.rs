@@ -113,7 +113,9 @@ fn volumes(status: &Status) -> Markup {
                 dl {
                     dt { "At risk" } dd { (status_text::at_risk(volume)) }
                     @if let Some(upload) = volume.upload { dt { "Upload" } dd { (upload.to_string()) } }
-                    @if volume.snapshot_bytes > 0 { dt { "Snapshots hold" } dd { (units::bytes(volume.snapshot_bytes)) } }
+                    @if volume.snapshot_bytes > 0 {
+                        dt { "Snapshots hold" } dd { (units::bytes(volume.snapshot_bytes)) }
+                    }
                     @if let Some(retention) = &volume.retention {
                         dt { "Retention" } dd { (status_text::retained_states(retention)) }
                         dt { "Held" } dd { (status_text::held(retention)) }
@@ -173,7 +175,10 @@ fn storage(status: &Status) -> Markup {
                     h4 { (node) }
                     @for backend in backends {
                         label.row {
-                            span { (backend.path) " " small { "backend " (backend.id) } " " b.(backend.state) { (backend.state) } }
+                            span {
+                                (backend.path) " " small { "backend " (backend.id) } " "
+                                b.(backend.state) { (backend.state) }
+                            }
                             small { (units::bytes(backend.used_bytes)) " of " (units::bytes(backend.capacity_bytes)) }
                             progress value=(backend.used_bytes) max=(backend.capacity_bytes) {}
                         }

@@ -197,7 +197,8 @@ impl Drop for Machine {
 }
 
 /// The command of a first machine, whose volume is `photos`.
-pub(crate) const INIT: &str = "init --location ams --disk @/a=1GiB --disk @/b=1GiB --volume photos --kit ~/photos.kit --mount @-mount";
+pub(crate) const INIT: &str = "init --location ams --disk @/a=1GiB --disk @/b=1GiB --volume photos --kit \
+                               ~/photos.kit --mount @-mount";
 
 /// The command of a machine with disks and the kit.
 pub(crate) fn join(token: &str, location: &str) -> String {
