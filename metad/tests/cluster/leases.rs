@@ -11,6 +11,10 @@ async fn renewals_add_nothing_to_the_log_and_still_protect_the_volume() {
         ..settings()
     })
     .await;
+    let _agents = [
+        fake_agent(&cluster, &cluster.tokens[0], "loc1").await,
+        fake_agent(&cluster, &cluster.tokens[1], "loc2").await,
+    ];
     let client = &cluster.client;
     client.mutate(create_volume()).await.unwrap();
     let (volume, epoch) = (VOLUME, acquire(client).await);

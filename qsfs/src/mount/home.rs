@@ -14,8 +14,9 @@ use qsfs_proto::client::MetadClient;
 use qsfs_proto::internal::cluster_clock;
 use qsfs_volume::error::MountError;
 use qsfs_volume::internal::{TailError, is_same_client};
-use qsfs_volume::state::ClientFile;
+use qsfs_volume::state::{ClientFile, lock};
 use qsfs_volume::store::layout::StateDir;
+use qsfs_volume::stranded;
 use qsfs_zstor::id::{ClientId, LocationName, VolumeId};
 use qsfs_zstor::random::os_rng;
 use rustix::fs::{IFlags, ioctl_getflags, ioctl_setflags};
@@ -99,6 +100,9 @@ impl HomeWatch {
             watch.at_start.writes =
                 mounted.is_some_and(|mounted| mounted.options().contains(&"rw".to_owned()));
         }
+        if !watch.at_start.writes && !arguments.replace {
+            watch.keep_superseded_aside().await?;
+        }
         if !watch.at_start.writes {
             const ONLY_FOR_WRITERS: [&str; 6] = [
                 "shared",
@@ -118,6 +122,24 @@ impl HomeWatch {
             arguments.never_lead = false;
         }
         Ok(watch)
+    }
+
+    /// Sets the unpushed changes of this machine aside if another one writes now. A reader that showed them could not
+    /// follow the volume any more. If the cluster has started again since, the mount itself does this.
+    async fn keep_superseded_aside(&self) -> anyhow::Result<()> {
+        let dir = &self.state_dir;
+        let Some(own) = ClientFile::load(dir)? else {
+            return Ok(());
+        };
+        let client = own.client(&dir.client_file())?;
+        let lease = self.client.volume_by_id(self.volume).await?.lease;
+        if lease.is_some_and(|lease| !is_same_client(client, lease.client))
+            && own.epoch().0 >= self.at_start.began_anew
+            && stranded::has_unpushed(dir)?
+        {
+            stranded::keep_aside(dir, own.epoch(), &lock(dir)?)?;
+        }
+        Ok(())
     }
 
     async fn look(&self, client: MetadClient) -> Result<Situation, MetadError> {

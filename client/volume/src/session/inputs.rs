@@ -87,9 +87,9 @@ impl MountInputs {
             .iter()
             .find(|record| record.datafile == volume.head.datafile);
         let local = LocalHistory::read(&parts.media, &parts.dir)?;
-        // A reader that showed its own unpushed changes could not follow the first change of the present writer.
+        // After a takeover by another home, a reader must not show a history that the cluster has given up.
         let holder = volume.lease.as_ref().map(|held| held.client);
-        let has_successor = volume.epoch > parts.client_file.epoch()
+        let has_successor = parts.client_file.epoch().0 < began_anew
             && holder.is_some_and(|holder| !are_related(holder, parts.client));
         let superseded = local.has_unpushed()
             && (((standby || has_successor) && lease.is_none())
