@@ -343,6 +343,8 @@ impl MetadClient {
 
     /// Applies a mutation under an id chosen by the caller. A repeated call with the same id gets the first answer
     /// again, until a later id of the session has a higher `oldest_pending`. The session must not be this client's own.
+    ///
+    /// The renewal of a lease is an exception: a repeated one fails if the lease has ended since the first.
     pub async fn mutate_as(
         &self,
         id: RequestId,

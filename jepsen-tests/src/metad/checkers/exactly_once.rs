@@ -3,6 +3,8 @@
 //! Three checks: all results of a named request agree; the number of epochs of a volume matches the number of
 //! granted acquisitions, plus at most those with an unknown outcome; likewise, the version of a record matches
 //! the number of swaps.
+//!
+//! The answer to a renewal of a lease is not logged, so a repeated renewal may learn that the lease has ended since.
 
 use super::{Call, Summary, Violation, by_key, pair, requests};
 use crate::metad::final_state::{FinalState, FinalVolume};
@@ -47,7 +49,12 @@ fn check_answers(calls: &[Call<'_>]) -> Result<usize, Violation> {
         let Some(name) = call.invoke.request.as_deref() else {
             continue;
         };
-        let decided = |failure: &Failure| failure.reason != Reason::NotDone;
+        let is_renewal = matches!(call.operation(), Operation::RenewLease { .. });
+        let decided = |failure: &Failure| match failure.reason {
+            Reason::NotDone => false,
+            Reason::Fenced => !is_renewal,
+            _ => true,
+        };
         if let (Some(known), true) = (first.get(name), call.failure().is_some_and(decided))
             && known.before(call)
         {
