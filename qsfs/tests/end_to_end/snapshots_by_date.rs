@@ -75,3 +75,18 @@ fn the_folder_shows_local_dates_and_hides_the_snapshots_from_tree_walks() {
         cluster.run("umount ~/family").ok();
     }
 }
+
+#[test]
+fn a_full_volume_says_how_much_its_snapshots_hold() {
+    let Some(cluster) = patient_cluster("") else {
+        return;
+    };
+    shell(&cluster.mount(), "head -c 20M /dev/urandom > film");
+    cluster.run("snapshot create ~/mnt before").ok();
+    shell(&cluster.mount(), "rm film");
+    cluster.run("sync ~/mnt").ok();
+    cluster.run("volume set dev --storage-limit 42MiB").ok();
+    cluster.wait_finding("VOLUME_FULL");
+    let status = cluster.status().unwrap();
+    assert!(status.volumes[0].snapshot_bytes >= 20 << 20, "{status:?}");
+}
