@@ -81,9 +81,9 @@ fn a_full_volume_says_how_much_its_snapshots_hold() {
     let Some(cluster) = patient_cluster("") else {
         return;
     };
-    shell(&cluster.mount(), "head -c 20M /dev/urandom > film");
+    shell(cluster.mount(), "head -c 20M /dev/urandom > film");
     cluster.run("snapshot create ~/mnt before").ok();
-    shell(&cluster.mount(), "rm film");
+    shell(cluster.mount(), "rm film");
     cluster.run("sync ~/mnt").ok();
     cluster.run("volume set dev --storage-limit 42MiB").ok();
     cluster.wait_finding("VOLUME_FULL");
