@@ -34,8 +34,6 @@ use tracing::Instrument;
 const SWAP_TRIES_MAX: u32 = 16;
 /// Maximum number of concurrent deletions of pieces of one shard.
 const DELETES_IN_FLIGHT: usize = 8;
-/// Pieces that may wait for their sync, for each row of a job's window. A spinning disk needs many for one sync.
-const WRITES_PER_ROW: usize = 2;
 
 /// Why a rebuild failed.
 #[derive(Debug, thiserror::Error)]
@@ -439,7 +437,7 @@ async fn make_shard(
     let receiver = tokio_stream::wrappers::ReceiverStream::new(receiver);
     let mut writes = receiver
         .map(|(key, value)| async move { target.set(&key.to_bytes(), value).await })
-        .buffer_unordered(window * WRITES_PER_ROW);
+        .buffer_unordered(window.div_ceil(2));
     let write = async move {
         while let Some(stored) = writes.next().await {
             stored.map_err(|error| cannot_store(error.to_string()))?;

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::fs::{self, Metadata};
 use std::io;
 use std::os::unix::fs::MetadataExt as _;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use tokio::runtime::Handle;
@@ -37,6 +37,8 @@ pub(super) enum Kept {
         "the volume has an older file of that name; if an interrupted move has left it, remove it from the volume"
     )]
     OlderConflict,
+    #[error("it is a hard link of a file whose name is taken in the volume")]
+    LinkOfConflict,
     #[error("its copy was different when it was read back")]
     Differs,
     #[error(transparent)]
@@ -71,6 +73,17 @@ pub(super) fn store(mount: &MountLocation) -> anyhow::Result<()> {
 }
 
 impl Copied {
+    /// Gives the copy a further name, unless the file that has its first name is evidently somebody else's.
+    pub(super) fn link(&self, to: &Path) -> Result<(), Kept> {
+        let first = &self.names[0].1;
+        let found = first.symlink_metadata()?;
+        if !copy::has_attributes_of(&found, &self.original) || found.size() != self.original.size()
+        {
+            return Err(Kept::LinkOfConflict);
+        }
+        Ok(fs::hard_link(first, to)?)
+    }
+
     fn compare(&self) -> Result<(), Kept> {
         let mut compared = BTreeSet::new();
         for (from, to) in &self.names {

@@ -159,11 +159,16 @@ fn copy_xattrs(from: &Path, to: &Path) -> io::Result<()> {
     Ok(())
 }
 
+/// Whether two files have the same type, mode, owner and time.
+pub(super) fn has_attributes_of(found: &Metadata, original: &Metadata) -> bool {
+    let attributes = |of: &Metadata| (of.mode(), of.uid(), of.gid(), of.mtime());
+    attributes(found) == attributes(original)
+}
+
 /// Whether `copy` has the contents, the owner, the mode and the time of its original.
 pub(super) fn is_equal(from: &Path, original: &Metadata, copy: &Path) -> io::Result<bool> {
     let found = copy.symlink_metadata()?;
-    let attributes = |of: &Metadata| (of.mode(), of.uid(), of.gid(), of.mtime());
-    if attributes(&found) != attributes(original) {
+    if !has_attributes_of(&found, original) {
         return Ok(false);
     }
     if original.is_symlink() {

@@ -165,7 +165,7 @@ impl Walk {
             known.is_own &= !exists;
             let linked = match exists {
                 true => Ok(()),
-                false => fs::hard_link(&known.names[0].1, to),
+                false => known.link(to),
             };
             match linked {
                 Ok(()) => known.names.push(name),

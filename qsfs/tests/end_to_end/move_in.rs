@@ -60,7 +60,7 @@ fn a_tree_keeps_its_attributes_and_doubtful_originals_stay() {
     shell(
         &source,
         "mkdir -p a/b; cp -a '../mnt/new/tree/a/b/two words' a/b/; echo mine > other; echo log > open
-         cp ../dev/volume.kit Kit.bak; : > nothing; chmod 600 nothing; mkdir data
+         cp ../dev/volume.kit Kit.bak; : > nothing; chmod 600 nothing; ln nothing twin; mkdir data
          cp -a $(dirname $(ls ../dev/*/agent.toml ../dev/*/*/agent.toml | head -n 1))/{agent.toml,identity} data",
     );
     fs::write(moved.join("other"), "ours\n").unwrap();
@@ -75,15 +75,16 @@ fn a_tree_keeps_its_attributes_and_doubtful_originals_stay() {
         "data stays: it holds data of QSFS",
         "a/b exists already",
         "nothing stays: the volume has a",
-        "3 paths",
+        "twin stays: it is a hard link",
+        "4 paths",
     ]);
     assert_eq!(
         shell(&source, "LC_ALL=C ls -A"),
-        "Kit.bak\ndata\nnothing\nopen\nother\n"
+        "Kit.bak\ndata\nnothing\nopen\nother\ntwin\n"
     );
     assert_eq!(shell(&moved, "stat -c %a a/b"), "750\n");
     assert_eq!(
-        shell(&moved, "cat other; ls open 2>/dev/null || true"),
+        shell(&moved, "cat other; ls open twin 2>/dev/null || true"),
         "ours\n"
     );
     drop(writer);
