@@ -184,8 +184,8 @@ async fn wait_for_mount(data: &Path) -> anyhow::Result<()> {
     {
         if Instant::now() > deadline {
             bail!(
-                "{} is not writable yet. The former writer may still be pushing, which `qsfs status` shows; \
-                 otherwise see the log of the mount",
+                "{} is not writable yet, but the takeover continues. The former writer may still be pushing, which \
+                 `qsfs status` shows; otherwise see the log of the mount",
                 dir.display()
             );
         }
