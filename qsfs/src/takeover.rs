@@ -188,13 +188,7 @@ async fn hand_over_to_standbys(connection: &ClusterConnection) -> anyhow::Result
             .is_some_and(|writer| !is_here(writer));
         if writes_elsewhere && volume.shared_mounts.is_empty() && volume.followers.iter().any(waits)
         {
-            handover::run(
-                connection,
-                &volume.name.parse()?,
-                Some(&host),
-                Some(WAIT_MAX),
-            )
-            .await?;
+            handover::run(connection, &volume.name.parse()?, Some(&host), None).await?;
         }
     }
     Ok(())
