@@ -23,7 +23,7 @@ use std::time::Duration;
 /// A majority of nodes at this many locations survives the loss of one. Further nodes would only slow it down.
 const METAD_LOCATIONS: usize = 3;
 /// A container repeats its command at every start, and must also start without the cluster.
-const REFUSAL_WAIT: Duration = Duration::from_secs(3);
+const FOREGROUND_WAIT: Duration = Duration::from_secs(3);
 
 pub(crate) async fn run(arguments: JoinArguments, cluster: Option<&Path>) -> anyhow::Result<()> {
     let mut setup = Setup::open(&arguments.machine, false, cluster).await?;
@@ -44,7 +44,8 @@ pub(crate) async fn run(arguments: JoinArguments, cluster: Option<&Path>) -> any
         setup.restart_mount();
     }
     if let Some(kit) = kit.as_ref().filter(|_| arguments.kit.is_some()) {
-        replace_refused_certificate(&mut setup, kit).await?;
+        let wait = arguments.machine.is_foreground().then_some(FOREGROUND_WAIT);
+        replace_refused_certificate(&mut setup, kit, wait).await?;
     }
     let steps = async |setup: &mut Setup| {
         let in_role = |role| token.as_ref().map(|token| token.for_role(role));
@@ -99,18 +100,29 @@ pub(crate) async fn run(arguments: JoinArguments, cluster: Option<&Path>) -> any
     setup.run(steps).await
 }
 
-/// Returns the refusal, if the cluster answers soon and does not accept this certificate.
-async fn refusal_of(context: &Context, kit: &RecoveryKit) -> Option<MetadError> {
+/// Returns the refusal, if the cluster does not accept this certificate. `wait` shortens the client's own deadline.
+async fn refusal_of(
+    context: &Context,
+    kit: &RecoveryKit,
+    wait: Option<Duration>,
+) -> Option<MetadError> {
     let client = context.client(ClientId::random(&mut os_rng())).ok()?;
-    let answer = tokio::time::timeout(REFUSAL_WAIT, client.volume_by_id(kit.volume_id)).await;
+    let request = client.volume_by_id(kit.volume_id);
+    let answer = match wait {
+        Some(wait) => tokio::time::timeout(wait, request).await.ok()?,
+        None => request.await,
+    };
     answer
-        .ok()?
         .err()
         .filter(|error| error.kind() == ErrorKind::AccessDenied)
 }
 
 /// Gives a client whose certificate is fenced, or of a former authority, that of the kit.
-async fn replace_refused_certificate(setup: &mut Setup, kit: &RecoveryKit) -> anyhow::Result<()> {
+async fn replace_refused_certificate(
+    setup: &mut Setup,
+    kit: &RecoveryKit,
+    wait: Option<Duration>,
+) -> anyhow::Result<()> {
     let file = setup.cluster_file()?;
     let Some(present) = Context::load(&file)
         .ok()
@@ -119,12 +131,12 @@ async fn replace_refused_certificate(setup: &mut Setup, kit: &RecoveryKit) -> an
         return Ok(());
     };
     if !kit.identity.has_newer_authority_than(present.identity())
-        && refusal_of(&present, kit).await.is_none()
+        && refusal_of(&present, kit, wait).await.is_none()
     {
         return Ok(());
     }
     let new = Context::new(present.endpoints().to_vec(), kit.identity.clone(), None);
-    if let Some(refusal) = refusal_of(&new, kit).await {
+    if let Some(refusal) = refusal_of(&new, kit, wait).await {
         return Err(refusal)
             .context("the kit is refused; an admin writes a new one with `qsfs key export-kit`");
     }
