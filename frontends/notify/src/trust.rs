@@ -31,16 +31,21 @@ pub fn tls_config() -> anyhow::Result<Arc<rustls::ClientConfig>> {
         Some(file) => vec![PathBuf::from(file)],
         None => ROOT_FILES.map(PathBuf::from).into(),
     };
-    let pem = files
+    config_from(&files)
+}
+
+/// Trusts the certificates of the first of these files that can be read. There must be at least one path.
+fn config_from(files: &[PathBuf]) -> anyhow::Result<Arc<rustls::ClientConfig>> {
+    let (file, pem) = files
         .iter()
-        .find_map(|file| std::fs::read(file).ok())
-        .unwrap_or_default();
+        .find_map(|file| Some((file, std::fs::read(file).ok()?)))
+        .unwrap_or((&files[0], Vec::new()));
     let provider = qsfs_proto::tls::compatible_provider();
     let trusted = CertificateDer::pem_slice_iter(&pem).flatten().collect();
     let verifier = WebhookVerifier::new(trusted, Arc::clone(&provider)).with_context(|| {
         format!(
             "reading certificates in the format PEM from {}",
-            files[0].display()
+            file.display()
         )
     })?;
     let config = rustls::ClientConfig::builder_with_provider(provider)
@@ -244,6 +249,13 @@ mod tests {
                 refusal(&own, &own, "other.example", 2031).as_ref()
             ));
         }
+    }
+
+    #[test]
+    fn the_error_names_the_file_that_was_read() {
+        let files = ["missing.pem", "Cargo.toml"].map(PathBuf::from);
+        let error = config_from(&files).unwrap_err().to_string();
+        assert!(error.ends_with("from Cargo.toml"), "{error}");
     }
 
     #[test]
