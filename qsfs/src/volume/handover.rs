@@ -54,8 +54,8 @@ pub(crate) async fn run(
         }
         request(None).await?;
         bail!(
-            "{name} was not handed over in time, and the request is withdrawn; see `qsfs status`, or give a longer \
-             --timeout"
+            "{name} was not handed over in time, and the request is withdrawn; {}",
+            advice_after_wait(timeout)
         );
     };
     // The standby is known by its id, because `mount --replace` changes its pid.
@@ -74,6 +74,18 @@ pub(crate) async fn run(
         );
     }
     print(&format!("{writer} is the writer of {name} now\n"))
+}
+
+/// Names `--timeout` only if it was given, because `qsfs takeover` has no such option.
+fn advice_after_wait(timeout: Option<Duration>) -> String {
+    match timeout {
+        Some(_) => "see `qsfs status`, or give a longer --timeout".to_owned(),
+        None => format!(
+            "its writer has pushed nothing for {} minutes. See `qsfs status` and the log of the writer, and then \
+             repeat this command",
+            NO_PROGRESS_MAX.as_secs() / 60
+        ),
+    }
 }
 
 /// Explains why the writer has kept the volume, or has taken it back.
@@ -168,5 +180,16 @@ async fn next_writer(
             let volume = connection.client().volume_by_id(before.id).await?;
             return Ok(volume.lease.filter(|_| volume.epoch > before.epoch));
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_command_with_a_timeout_is_told_to_give_a_longer_one() {
+        assert!(advice_after_wait(Some(LOOK_EVERY)).contains("--timeout"));
+        assert!(!advice_after_wait(None).contains("--timeout"));
     }
 }
