@@ -15,7 +15,8 @@ pub(crate) fn code_of(error: &anyhow::Error) -> u8 {
 
 /// Prints the error with which a command ends.
 pub(crate) fn print_error(error: &anyhow::Error, is_join: bool) {
-    crate::output::notice(&message(error));
+    let lost = crate::troubleshooting::lost_admin_file(error, crate::metad::DATA_DIR.as_ref());
+    crate::output::notice(&lost.unwrap_or_else(|| message(error)));
     // Scripts may take the last line for the error.
     if std::io::stderr().is_terminal()
         && let Some(pointer) = crate::troubleshooting::pointer(error, is_join)

@@ -1,7 +1,9 @@
 //! Points from an error to its part of the manual.
 
+use qsfs_admin::internal::IDENTITY_DIR;
 use qsfs_proto::ErrorKind;
 use qsfs_proto::context::ContextError;
+use std::path::Path;
 
 /// Where the package installs the page.
 const PAGE: &str = "/usr/share/doc/qsfs/docs/guide/troubleshooting.md";
@@ -25,13 +27,28 @@ const SECTIONS: [(&str, &[ErrorKind]); 6] = [
     ),
 ];
 
+fn lacks_cluster_file(error: &anyhow::Error) -> bool {
+    error
+        .chain()
+        .any(|cause| matches!(cause.downcast_ref(), Some(ContextError::NotFound(_))))
+}
+
+/// Returns the error with the command that writes the cluster file, if that file is missing and `data` has a metadata
+/// node. The general advice of that error would lead away from the cluster of this machine.
+pub(crate) fn lost_admin_file(error: &anyhow::Error, data: &Path) -> Option<String> {
+    (lacks_cluster_file(error) && data.join(IDENTITY_DIR).exists()).then(|| {
+        format!(
+            "no cluster file, but this machine has a metadata node; `qsfs certificate renew --authority {}` writes \
+             the admin's file again, and --cluster FILE names another one",
+            data.display()
+        )
+    })
+}
+
 /// Returns the sentence that follows this error.
 pub(crate) fn pointer(error: &anyhow::Error, is_join: bool) -> Option<String> {
     let kind = qsfs_admin::kind_of(error);
-    let lacks_file = error
-        .chain()
-        .any(|cause| matches!(cause.downcast_ref(), Some(ContextError::NotFound(_))));
-    let heading = match lacks_file {
+    let heading = match lacks_cluster_file(error) {
         true => NO_CLUSTER_FILE,
         false if is_join => JOIN_REFUSED,
         false => SECTIONS.iter().find(|(_, kinds)| kinds.contains(&kind))?.0,
@@ -41,7 +58,27 @@ pub(crate) fn pointer(error: &anyhow::Error, is_join: bool) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
+    #![expect(clippy::unwrap_used, reason = "tests")]
+
     use super::*;
+
+    #[test]
+    fn a_metadata_node_without_a_cluster_file_names_the_command_that_writes_one() {
+        let data = tempfile::tempdir().unwrap();
+        let missing = anyhow::Error::new(ContextError::NotFound(Vec::new())).context("connecting");
+        assert_eq!(lost_admin_file(&missing, data.path()), None);
+        std::fs::create_dir(data.path().join(IDENTITY_DIR)).unwrap();
+        let command = format!("certificate renew --authority {}", data.path().display());
+        assert!(
+            lost_admin_file(&missing, data.path())
+                .unwrap()
+                .contains(&command)
+        );
+        assert_eq!(
+            lost_admin_file(&anyhow::anyhow!("other"), data.path()),
+            None
+        );
+    }
 
     #[test]
     fn every_section_is_in_the_manual() {
