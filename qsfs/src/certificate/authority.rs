@@ -114,6 +114,19 @@ impl LocalCertificate {
         Ok(())
     }
 
+    /// Asks for a restart if the cluster file has got other rights, because running mounts do not take those over.
+    fn print_restart(&self) -> anyhow::Result<()> {
+        if self.identity.role() != Role::Client
+            || Context::load(&self.path)?.identity().peer() == self.identity.peer()
+        {
+            return Ok(());
+        }
+        print(
+            "its new certificate is of another kind, so running mounts cannot change over; restart them, as with \
+             `systemctl restart 'qsfs-mount@*'`\n",
+        )
+    }
+
     fn print_done(&self) -> anyhow::Result<()> {
         print(&format!(
             "the {} in {} has the new authority\n",
@@ -216,6 +229,7 @@ pub(super) async fn follow(
             node = Some(&found.path);
         }
         found.print_done()?;
+        found.print_restart()?;
     }
     match left.is_empty() {
         true => Ok(()),

@@ -183,8 +183,16 @@ impl Machines {
         self.interrupt("m2", || self.follow(&tokens[0], second));
         self.follow(&tokens[1], second).ok();
         self.cluster.daemons.serve("metad", "m2", &[]);
-        self.follow(&self.token("client"), "--cluster ~/laptop.toml")
-            .ok();
+        let followed = self.follow(&self.token("client"), "--cluster ~/laptop.toml");
+        assert!(!followed.ok().stdout.contains("restart"));
+        // `qsfs join --kit` writes such a cluster file.
+        let kit = RecoveryKit::load(&self.path("reader.kit")).unwrap();
+        kit.context().save(&self.path("friend.toml")).unwrap();
+        let followed = self.follow(
+            &self.token("client --volume photos"),
+            "--cluster ~/friend.toml",
+        );
+        assert_has(&followed.ok().stdout, &["systemctl restart"]);
         self.cluster.wait_for(2, 2);
         self.follow(&tokens[1], second).ok();
         self.admin(
