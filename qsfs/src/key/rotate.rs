@@ -138,9 +138,16 @@ pub(super) async fn reencrypt(volume: &VolumeAccess, cluster: Option<&Path>) -> 
         bar.finish_and_clear();
         done??
     };
+    let alarm = match bytes {
+        0 => "",
+        _ => {
+            "if the volume has retention, they stay for that long, and `qsfs status` may report this rewriting as \
+             UNUSUAL_CHANGE for three days\n"
+        }
+    };
     print(&format!(
         "re-encrypted {}; all data has the newest key, and the former shards are deleted after the tombstone \
-         grace\n",
+         grace\n{alarm}",
         units::bytes(bytes)
     ))
 }

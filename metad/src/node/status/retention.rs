@@ -43,12 +43,17 @@ fn shortened(what: &str, change: &DelayedChange) -> String {
 fn unusual_change(volume: &Volume, alarm: &Alarm) -> Finding {
     let name = &volume.name;
     let before = format!("{name}@{}", clock::format_rfc3339(alarm.state_ms));
-    let verb = match alarm.signal {
-        ChangeSignal::Rewritten => "overwritten or removed",
-        ChangeSignal::Released => "released",
+    // The cluster cannot tell a re-encryption from an attack, and ransomware could ask for one too.
+    let (verb, causes) = match alarm.signal {
+        ChangeSignal::Rewritten => ("overwritten or removed", ""),
+        ChangeSignal::Released => (
+            "released",
+            ". That is expected if you have run `qsfs key reencrypt` or removed large snapshots then",
+        ),
     };
     let text = format!(
-        "{} of the {} of {name} were {verb} within an hour, noticed at {}; the last state before is {before}",
+        "{} of the {} of {name} were {verb} within an hour, noticed at {}; the last state before is \
+         {before}{causes}",
         units::bytes(alarm.bytes),
         units::bytes(alarm.of_bytes),
         clock::format_utc(alarm.raised_ms),
