@@ -60,6 +60,8 @@ pub(super) struct Following {
     pub(super) follower: Arc<tokio::sync::Mutex<Follower>>,
     pub(super) replica: Arc<FollowerReplica>,
     pub(super) age: watch::Sender<FollowerAge>,
+    /// Since when the volume has a key that this session lacks.
+    pub(super) lacks_key_since: parking_lot::Mutex<Option<Instant>>,
 }
 
 impl Following {
@@ -75,6 +77,7 @@ impl Following {
                 current_at,
                 problem: String::new(),
             }),
+            lacks_key_since: parking_lot::Mutex::default(),
         }
     }
 }

@@ -8,6 +8,7 @@
 
 use super::Session;
 use super::SyncError;
+use super::follower::FollowerAge;
 use super::role::RoleEvent;
 use super::view::VolumeView;
 use crate::backlog::WaitLimit;
@@ -126,10 +127,8 @@ impl Session {
         if self.lease().is_some() || self.context.cluster.retained_state().is_some() {
             return None;
         }
-        let (age, view) = (
-            self.following.age.borrow().clone(),
-            self.views.borrow().clone(),
-        );
+        let view = self.views.borrow().clone();
+        let age = self.follower_age(&view);
         let obstacle = || {
             let outdated = self
                 .check_standby(&view)
@@ -153,6 +152,23 @@ impl Session {
             accepts_handover: Some(is_asked && problem.is_empty()),
             problem,
         })
+    }
+
+    /// A follower that lacks the newest key counts as behind from then on. Otherwise it would seem well for as long as
+    /// the volume is idle.
+    fn follower_age(&self, view: &VolumeView) -> FollowerAge {
+        let age = self.following.age.borrow().clone();
+        // After a rollback, another kit would not help.
+        let has_key = self.rollbacks.is_abandoned() || self.has_key_of(&view.volume);
+        let mut since = self.following.lacks_key_since.lock();
+        *since = (!has_key).then(|| since.unwrap_or_else(Instant::now));
+        match *since {
+            None => age,
+            Some(since) => FollowerAge {
+                current_at: age.current_at.min(since),
+                problem: "the key was rotated; give this mount the new recovery kit".to_owned(),
+            },
+        }
     }
 
     /// Waits until the standby that is to get the volume reports that it can take over. If the wait times out, the
