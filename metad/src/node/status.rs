@@ -73,6 +73,8 @@ struct LeaderView {
     shared_mounts: SharedMounts,
     facts: BTreeMap<BackendId, BackendFacts>,
     writers: BTreeMap<qsfs_zstor::id::VolumeId, WriterReport>,
+    /// The name of the certificate with which each mount has last reported, by its `host:pid`.
+    mount_certificates: BTreeMap<String, String>,
     health: BTreeMap<qsfs_zstor::id::VolumeId, VolumeHealth>,
     resilver: ResilverStatus,
     bad_shards: u64,
@@ -97,6 +99,8 @@ struct StateView {
     members: Vec<MemberRow>,
     /// The members that keep a copy at a second home.
     copies: Vec<MemberRow>,
+    /// The names of the fenced certificates.
+    fenced: Vec<String>,
     has_main_home: bool,
     others_joined: bool,
     retention: retention::RetentionView,
@@ -218,6 +222,7 @@ fn state_view(state: &State<&Rows>, now_ms: u64) -> Result<StateView, KvError> {
         mirrors,
         members: state.members()?,
         copies: state.copies()?,
+        fenced: state.fenced_clients()?,
         has_main_home: state.main_location()?.is_some(),
         others_joined: state.others_joined()?,
         retention: retention::RetentionView::read(state, now_ms)?,
@@ -242,6 +247,10 @@ fn leader_view(term: &mut LeaderTerm, now_ms: u64, (wall_ms, ahead_ms): (u64, i6
     LeaderView {
         facts: term.facts.backends.clone(),
         writers: term.writers.clone(),
+        mount_certificates: (term.processes.values())
+            .filter(|process| process.role == "mount")
+            .map(|mount| (format!("{}:{}", mount.host, mount.pid), mount.name.clone()))
+            .collect(),
         stored_backup: term.stored_backup.clone(),
         followers: tails::followers(term.processes.values(), wall_ms),
         shared_mounts: SharedMounts::new(term.processes.values(), wall_ms),
@@ -286,6 +295,7 @@ async fn follower_view(consensus: &Consensus, scans: &RecordScans) -> LeaderView
     LeaderView {
         facts: BTreeMap::new(),
         writers: BTreeMap::new(),
+        mount_certificates: BTreeMap::new(),
         stored_backup: StoredBackupState::default(),
         followers: Vec::new(),
         shared_mounts: SharedMounts::default(),
@@ -335,21 +345,23 @@ fn assemble(
     quorum: QuorumStatus,
 ) -> Status {
     let domains = FailureDomains::new(&state.backends, &view.facts, members, nodes);
-    let layout = Layout::new(members, &state.copies, &state.backends);
+    let layout = Layout::new(members, nodes, &state.copies, &state.backends);
     let volumes: Vec<_> = state
         .volumes
         .iter()
         .map(|(volume, totals, drills)| {
             let mut inputs = volume_inputs(volume, totals, drills, view, now_ms);
+            if let Some(reason) = fence_of_writer(volume, view, &state.fenced) {
+                inputs.push_blocked = reason;
+            }
             state.retention.add_to(volume.id, &mut inputs.status);
             inputs.status.mirrors = state.mirrors.get(&volume.id).cloned().unwrap_or_default();
             let (left, limited_by) = domains.apply(inputs.status.loss_budget);
             inputs.status.may_still_fail = Some(left);
             inputs.status.limited_by = limited_by;
-            let has_standby = inputs.status.followers.iter().any(|one| one.standby);
             let files = domains.of_files(inputs.status.loss_budget);
             inputs.status.survives =
-                layout.survives(files, left, state.has_main_home && !has_standby);
+                layout.survives(files, left, &inputs.status, state.has_main_home);
             inputs.status.advice = layout.advice(volume, inputs.status.retention.is_some());
             inputs
         })
@@ -427,6 +439,18 @@ fn assemble(
             })
             .collect(),
     }
+}
+
+/// Explains that the writer of the volume is fenced, if it is. Such a writer can no longer report that itself.
+fn fence_of_writer(volume: &Volume, view: &LeaderView, fenced: &[String]) -> Option<String> {
+    let holder = &volume.lease.as_ref()?.holder;
+    let name = view.mount_certificates.get(holder)?;
+    fenced.contains(name).then(|| {
+        format!(
+            "its writer {holder} uses the fenced certificate {name}. Follow \"Admit a machine again\" in the manual, \
+             or mount the volume on another machine"
+        )
+    })
 }
 
 /// Returns the last report of the present writer of the volume.

@@ -111,7 +111,16 @@ fn after_a_rotation_and_a_reencryption_the_newest_key_alone_opens_everything() {
         &["--apply"],
     );
     test.output("key verify-kit --kit ~/dev/volume.kit");
+    test.shell("mkdir follower");
+    test.output("mount dev ~/follower -o ro --kit ~/dev/volume.kit --state-dir ~/reader");
     test.output("key rotate dev --new-kit ~/2.kit --apply");
+    // A follower with the former key seemed well until the next write.
+    assert_eq!(test.cluster.wait_finding("FOLLOWER_BEHIND"), ["dev"]);
+    assert_has(
+        &test.cluster.volume().unwrap().followers[0].problem,
+        &["new recovery kit"],
+    );
+    test.output("umount ~/follower");
     test.run("key verify-kit --kit ~/dev/volume.kit")
         .code_is(12)
         .fails_naming(&["rotated"]);
@@ -138,12 +147,38 @@ fn after_a_rotation_and_a_reencryption_the_newest_key_alone_opens_everything() {
     let with_newest_key = "mount dev ~/mnt -o ro --kit ~/newest.kit --state-dir ~/newest";
     test.run(with_newest_key).code_is(12);
     test.output("mount dev ~/mnt --kit ~/joined.kit");
-    test.output("key reencrypt dev");
+    assert_has(&test.output("key reencrypt dev"), &["UNUSUAL_CHANGE"]);
     test.output("umount ~/mnt");
     assert_has(&test.output("key reencrypt dev"), &["re-encrypted 0 B"]);
     test.output(with_newest_key);
     test.shell("for name in file later .snapshots/before/removed; do cmp original mnt/$name || exit 1; done");
     test.output("umount ~/mnt");
+}
+
+/// A fenced writer cannot report, so the status was ok until the last report of that writer had become too old.
+#[test]
+fn the_status_names_a_fenced_writer() {
+    let Some(test) = FilledCluster::start() else {
+        return;
+    };
+    test.output("umount ~/mnt");
+    let laptop = test.machine("laptop");
+    let token = test.output("token create --role client");
+    test.run_as(
+        &laptop,
+        &format!("client join {} --name laptop", token.trim()),
+    )
+    .ok();
+    test.run_as(&laptop, "mount dev ~/mnt --kit ~/dev/volume.kit")
+        .ok();
+    wait_for("the report of the writer", || {
+        let plan = test.output("client fence laptop");
+        holds(plan.contains("the mount of dev"), plan)
+    });
+    test.output("client fence laptop --apply");
+    let findings = test.cluster.status().unwrap().findings;
+    let blocked = findings.iter().find(|one| one.name == "PUSH_BLOCKED");
+    assert_has(&blocked.unwrap().text, &["fenced certificate laptop-"]);
 }
 
 /// The golden files are those of a cluster that was made for them.

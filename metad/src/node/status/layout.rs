@@ -1,11 +1,12 @@
 //! Says in plain words what the layout of the cluster gives a volume: which loss its files survive, what keeps working
 //! then, and whether the backends allow a better policy.
 
+use crate::node::peers::node_info::NodeInfo;
 use crate::placement;
 use crate::state::backends::BackendLoad;
 use crate::state::command::MemberRow;
 use qsfs_proto::api::{Backend, Intent, Member, Verdict, Volume};
-use qsfs_proto::status::{Finding, FindingKind, LossBudget};
+use qsfs_proto::status::{Finding, FindingKind, LossBudget, VolumeStatus};
 use qsfs_zstor::placement::{Candidate, RequiredSurvival, room, roomiest_policy};
 use qsfs_zstor::policy::Policy;
 use std::collections::BTreeSet;
@@ -16,6 +17,8 @@ const WORTHWHILE_PERCENT: u64 = 10;
 /// The places of the metadata nodes and of the backends.
 pub(super) struct Layout<'a> {
     members: &'a [Member],
+    /// The reports of the members about themselves, in the same order.
+    nodes: &'a [Option<NodeInfo>],
     /// The members that keep a copy at a second home.
     copies: &'a [MemberRow],
     /// The backends that take shards, each with its whole capacity as free space.
@@ -36,6 +39,7 @@ fn bytes_per_byte(policy: Policy) -> f64 {
 impl<'a> Layout<'a> {
     pub(super) fn new(
         members: &'a [Member],
+        nodes: &'a [Option<NodeInfo>],
         copies: &'a [MemberRow],
         backends: &[(Backend, BackendLoad)],
     ) -> Self {
@@ -45,6 +49,7 @@ impl<'a> Layout<'a> {
         let backends = backends.iter().map(|(backend, _)| backend).filter(serves);
         Self {
             members,
+            nodes,
             copies,
             backends: backends
                 .map(|backend| placement::candidate(backend, backend.capacity_bytes))
@@ -52,14 +57,31 @@ impl<'a> Layout<'a> {
         }
     }
 
+    /// Whether a mount of the volume runs on the machine of this member, which shows that the machine has the key.
+    fn is_mounted_at(&self, member: &MemberRow, volume: &VolumeStatus) -> bool {
+        let mut reports = self.members.iter().zip(self.nodes);
+        let node =
+            reports.find_map(|(one, node)| node.as_ref().filter(|_| one.name == member.name));
+        let host = node.map_or(member.name.as_str(), |node| &node.process.host);
+        let followers = volume
+            .followers
+            .iter()
+            .filter(|one| one.problem().is_none());
+        followers
+            .filter_map(|follower| follower.holder.rsplit_once(':'))
+            .any(|(mounted_at, _)| mounted_at == host)
+    }
+
     /// Describes `files`, the losses that the stored files survive, and `usable`, those after which the volume can
-    /// still be mounted. `needs_takeover` says that no other mount becomes the writer by itself.
+    /// still be mounted.
     pub(super) fn survives(
         &self,
         files: LossBudget,
         usable: LossBudget,
-        needs_takeover: bool,
+        volume: &VolumeStatus,
+        has_main_home: bool,
     ) -> String {
+        let needs_takeover = has_main_home && !volume.followers.iter().any(|one| one.standby);
         let loss = match files {
             LossBudget {
                 locations: 0,
@@ -99,12 +121,16 @@ impl<'a> Layout<'a> {
             _ => usable.locations > 0,
         };
         let then = match (self.copies.first(), &voters[..]) {
-            (Some(copy), [main, ..]) if files.locations > 0 => format!(
-                "Without {other}, everything keeps working. Without {main}, {other} can read, and can \
-                 write after `qsfs takeover --apply` there.",
-                other = copy.location,
-                main = main.location
-            ),
+            (Some(copy), [main, ..]) if files.locations > 0 => {
+                let (main, other) = (&main.location, &copy.location);
+                let without_main = match self.is_mounted_at(copy, volume) {
+                    true => format!("{other} can read, and can write after `qsfs takeover --apply` there"),
+                    false => format!(
+                        "only a machine with the recovery kit can read, and no mount at {other} follows the volume now"
+                    ),
+                };
+                format!("Without {other}, everything keeps working. Without {main}, {without_main}.")
+            }
             _ if stays_usable && needs_takeover && files.locations > 0 => {
                 "Reading and writing go on after such a loss. Without the main home, another one writes after \
                  `qsfs takeover --apply` there."

@@ -40,10 +40,19 @@ fn a_cluster_grows_from_one_home_to_three() {
         (status.quorum.voters, status.volumes[0].policy.as_str()),
         (1, "2+2")
     );
-    assert_has(
-        &status.volumes[0].survives,
-        &["any one location", "Without ams, par can read"],
-    );
+    let wait_for_sentence = |words: &str| {
+        ams.qsfs.wait_status(words, |status| {
+            let survives = &status.volumes[0].survives;
+            survives.contains("any one location") && survives.contains(words)
+        });
+    };
+    wait_for_sentence("Without ams, par can read");
+    // The status said so also of a home that had no mount, and perhaps no key.
+    par.run(&format!("umount {}", par.mount().display())).ok();
+    wait_for_sentence("no mount at par follows the volume");
+    par.shut_down();
+    par.power_on();
+    wait_for_sentence("Without ams, par can read");
 
     let token = fra.set_up_server(&format!(
         "join {token} --location fra --disk @/a=1GiB --disk @/b=1GiB"

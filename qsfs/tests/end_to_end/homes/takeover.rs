@@ -36,7 +36,8 @@ fn append(machine: &Machine, line: &str) {
 
 fn wait_until_healthy(machine: &Machine) {
     machine.qsfs.wait_status("a healthy cluster", |status| {
-        status.verdict == StatusVerdict::Ok && status.volumes[0].survives.contains("can read")
+        status.verdict == StatusVerdict::Ok
+            && status.volumes[0].survives.contains("can write after")
     });
 }
 
