@@ -25,6 +25,22 @@ fn wait_for_backend(test: &FilledCluster, id: u64, wanted: impl Fn(&BackendStatu
     });
 }
 
+/// A resize takes the retired disk `~/spare` out of the configuration. The agent must still close it after the delay.
+fn retire_with_a_delay(test: &FilledCluster, id: u64, pid: i32) {
+    let open_files = || test.shell(&format!("ls -l /proc/{pid}/fd || true"));
+    test.output(&format!("agent set-delete-delay 1h {AGENT} --apply"));
+    test.output(&format!("backend drain {id} --apply --wait 1m"));
+    test.output(&format!("backend retire {id} --apply"));
+    test.output(&format!("backend resize 5 1.4G {AGENT} --apply"));
+    assert_has(&open_files(), &["/spare/"]);
+    test.output(&format!("agent set-delete-delay 1s {AGENT} --apply"));
+    wait_for("the retired disk to be closed", || {
+        let open = open_files();
+        holds(open.contains("/new/") && !open.contains("/spare/"), open)
+    });
+    test.output(&format!("agent set-delete-delay off {AGENT} --apply"));
+}
+
 #[test]
 fn the_disks_and_the_address_of_a_running_agent_can_be_changed() {
     let Some(test) = FilledCluster::start() else {
@@ -66,6 +82,8 @@ fn the_disks_and_the_address_of_a_running_agent_can_be_changed() {
         &["BACKEND_FULL", "threshold of 32.0 MiB", "retired"],
     );
     test.output(&format!("backend resize 5 1.5G {AGENT} --apply"));
+    test.output(&format!("backend attach ~/spare=1G {AGENT} --apply"));
+    retire_with_a_delay(&test, 6, pid.unwrap());
     test.output(&format!("backend attach ~/more=1G {AGENT} --apply"));
     let address = free_address();
     test.output(&format!("agent set-address {address} {AGENT} --apply"));
