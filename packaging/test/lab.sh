@@ -26,6 +26,23 @@ documented() {
   on "$machine" "$command"
 }
 
+# shows PAGE TEXT: $work/output must be what the guide shows for its first step with this text.
+# QSFS_UPDATE_MANUAL=1 writes it into the page instead.
+shows() {
+  local page=docs/guide/$1.md step
+  cat "$work/output"
+  step=$(packaging/test/page.py "$page" find 0 "$2")
+  packaging/test/page.py "$page" compare "$step" <"$work/output"
+}
+
+# shown PAGE MACHINE COMMAND [PLACEHOLDER VALUE]...: runs a command of a guide, which must print what the page shows.
+shown() {
+  local status=0
+  documented "$2" "exec 2>&1; $3" "${@:4}" >"$work/output" || status=$?
+  shows "$1" "$3"
+  [ "$status" -eq "${expected_status:-0}" ]
+}
+
 # block PAGE FIRST_LINE: prints the code block of a page of the guide that begins with this line.
 # A block within a numbered step loses the indentation of that step.
 block() {
