@@ -233,6 +233,8 @@ pub struct Namespace {
     writer: Mutex<MetaRow>,
     /// Copies of fields of the meta row that can be read without the lock.
     applied: AtomicU64,
+    /// Notified when `applied` has been set.
+    advanced: tokio::sync::Notify,
     inodes: AtomicU64,
     clock: Mutex<Time>,
     /// Whether there may be quotas of directories.
@@ -283,6 +285,7 @@ impl Namespace {
             table,
             writer: Mutex::new(EMPTY_META),
             applied: AtomicU64::default(),
+            advanced: tokio::sync::Notify::new(),
             inodes: AtomicU64::default(),
             clock: Mutex::default(),
             quotas: AtomicBool::default(),
@@ -340,6 +343,7 @@ impl Namespace {
         self.inodes.store(meta.inodes, Ordering::Release);
         self.quotas.store(meta.quotas, Ordering::Release);
         *self.clock.lock() = meta.clock;
+        self.advanced.notify_one();
     }
 
     /// Removes the namespace's files, so that the next [`Namespace::open`] creates an empty one.
@@ -358,6 +362,12 @@ impl Namespace {
     /// Number of the last operation that the rows contain; 0 if there is none.
     pub fn applied_sequence(&self) -> u64 {
         self.applied.load(Ordering::Acquire)
+    }
+
+    /// Completes when an operation has been applied since the last call. A namespace can have one such caller.
+    #[doc(hidden)]
+    pub async fn advanced(&self) {
+        self.advanced.notified().await;
     }
 
     /// Time of the newest operation.

@@ -23,6 +23,8 @@ use tokio_util::sync::CancellationToken;
 
 /// Pause between two rounds, unless an `fsync` waits. Also the pause after an error.
 const ROUND_EVERY: Duration = Duration::from_millis(200);
+/// Pause between two rounds while no operation has been applied.
+const IDLE_ROUND_EVERY: Duration = Duration::from_secs(1);
 /// Pause after metad has refused a segment. Each attempt leaves an empty segment on the agents for a while.
 const METAD_RETRY: Duration = Duration::from_secs(2);
 /// Time between two polls of a push that the tail waits for.
@@ -145,16 +147,31 @@ impl Replicator {
         } else if outcome.is_err() {
             tokio::time::sleep(ROUND_EVERY).await;
         } else if self.round.is_none() {
-            let pause = match self.last_entry.elapsed() < IDLE_MAX {
-                true => tokio::time::sleep(ROUND_EVERY),
-                false => next_tick(ROUND_EVERY),
-            };
             tokio::select! {
                 biased;
                 () = self.progress.wanted.notified() => {}
-                () = pause => {}
+                () = self.pause() => {}
             }
         }
+    }
+
+    /// Waits for the next round. An idle writer waits for its next operation, so that it seldom wakes up.
+    async fn pause(&self) {
+        if self.last_entry.elapsed() < IDLE_MAX {
+            return tokio::time::sleep(ROUND_EVERY).await;
+        }
+        let newest = self.namespace.applied_sequence();
+        tokio::select! {
+            biased;
+            () = self.namespace.advanced() => {}
+            () = next_tick(IDLE_ROUND_EVERY) => return,
+        }
+        self.progress.with(|state| {
+            if state.sent >= newest {
+                state.unsent_since_ms = now_ms();
+            }
+        });
+        next_tick(ROUND_EVERY).await;
     }
 
     fn is_remote(&self) -> bool {
