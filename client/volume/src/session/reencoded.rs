@@ -8,12 +8,14 @@ use super::mount::Mount;
 use crate::push::transfer::TransferContext;
 use qsfs_proto::ticks::next_tick;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tokio::task::block_in_place;
 
 /// The number of records that are requested at once. metad re-encodes the oldest datafiles first.
 const BATCH: usize = 32;
-/// The pause while records change, or while there is nothing to do.
+/// The pause while there is nothing to do. Each look wakes several threads.
+const IDLE_PAUSE: Duration = Duration::from_secs(8);
+/// The pause while records change.
 const PAUSE_MIN: Duration = Duration::from_secs(1);
 /// The upper limit of the pause. It is far less than the default time for which replaced shards are kept.
 const PAUSE_MAX: Duration = Duration::from_secs(60);
@@ -31,6 +33,14 @@ pub(super) async fn run(context: TransferContext, mount: Arc<Mount>) {
             block_in_place(|| context.saved_records.with_other_geometry(geometry, BATCH));
         if outdated.is_empty() || is_in_doubt() {
             pause = PAUSE_MIN;
+            // A new policy is the usual reason for outdated records, so it ends the pause.
+            let since = Instant::now();
+            while outdated.is_empty()
+                && since.elapsed() < IDLE_PAUSE
+                && context.policy().geometry == geometry
+            {
+                next_tick(PAUSE_MIN).await;
+            }
             continue;
         }
         pause = (pause * 5 / 4).clamp(PAUSE_MIN, PAUSE_MAX);

@@ -90,6 +90,8 @@ struct ExposedKeys {
     /// The keys of the volume when `ids` were found.
     stored: Vec<StoredAccessKey>,
     ids: Vec<String>,
+    /// The newest operation of the volume when the keys were last known to be `stored`.
+    sequence: Option<u64>,
 }
 
 impl ExposedKeys {
@@ -99,12 +101,18 @@ impl ExposedKeys {
             *self = Self::default();
             return;
         }
+        let sequence = Some(session.filesystem.namespace().applied_sequence());
+        if sequence == self.sequence {
+            return;
+        }
         let filesystem = Arc::clone(&session.filesystem);
         let reading = tokio::task::spawn_blocking(move || StoredAccessKey::all(&filesystem));
-        if let Ok(Ok(stored)) = reading.await
-            && stored != self.stored
-            && let Ok(valid) = StoredAccessKey::valid_among(&stored, session).await
-        {
+        let Ok(Ok(stored)) = reading.await else {
+            return;
+        };
+        if stored == self.stored {
+            self.sequence = sequence;
+        } else if let Ok(valid) = StoredAccessKey::valid_among(&stored, session).await {
             let exposed = valid
                 .into_iter()
                 .filter(|key| key.exposed && !key.read_only);
