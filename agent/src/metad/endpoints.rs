@@ -14,6 +14,8 @@ use tokio_util::sync::CancellationToken;
 
 /// Time between two refreshes while three nodes or more are known.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(15);
+/// While nothing changes in the cluster, this many intervals pass between two refreshes.
+const IDLE_PAUSES: u32 = 4;
 /// Time between two refreshes while two nodes are known, when a third node is probably about to join.
 const REFRESH_INTERVAL_PAIR: Duration = Duration::from_secs(5);
 /// Time between two refreshes while only one node is known. If that node fails, the agent cannot learn of any other
@@ -58,11 +60,14 @@ impl EndpointRefresh {
     async fn run_loop(&mut self) {
         let mut has_warned = false;
         loop {
+            let applied = self.client.applied();
             let asked = self
                 .client
                 .monotonic(|client| async move { client.members().await });
             // After an error the client keeps the known addresses, and the next round asks again.
-            match asked.await {
+            let answer = asked.await;
+            let is_answered = answer.is_ok();
+            match answer {
                 Ok(_) => has_warned = false,
                 Err(error @ MetadError::Unreachable(_)) if !has_warned => {
                     has_warned = true;
@@ -77,7 +82,13 @@ impl EndpointRefresh {
                 2 => REFRESH_INTERVAL_PAIR,
                 _ => REFRESH_INTERVAL,
             };
-            tokio::time::sleep(pause).await;
+            for _ in 0..IDLE_PAUSES {
+                tokio::time::sleep(pause).await;
+                // The answers to the agent's reports show whether the log has grown, as it does with a new member.
+                if !is_answered || pause < REFRESH_INTERVAL || self.client.applied() != applied {
+                    break;
+                }
+            }
         }
     }
 
