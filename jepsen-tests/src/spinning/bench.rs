@@ -14,6 +14,8 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 const PATIENCE: Duration = Duration::from_secs(1_800);
+/// Background work on a disk never pauses for so long.
+const QUIET_TIME: Duration = Duration::from_secs(3);
 /// The size of the file of `dd`.
 const PLAIN_BYTES: f64 = (64 << 20) as f64;
 /// MooseFS refuses loopback addresses. This one is reserved for documentation, and exists only in the sandbox.
@@ -74,6 +76,22 @@ impl DiskUse {
     }
 }
 
+/// Waits for the end of what earlier work has left to do. A backend reads the headers of each datafile that it has
+/// filled, for its index. That would disturb whichever work is measured next.
+fn wait_until_quiet(disks: &[SpinningDisk]) {
+    let take_read_bytes = || -> u64 {
+        disks
+            .iter()
+            .map(|disk| disk.take_counts().reading.bytes)
+            .sum()
+    };
+    wait_within(PATIENCE, "quiet disks", || {
+        take_read_bytes();
+        std::thread::sleep(QUIET_TIME);
+        holds(take_read_bytes() == 0, "they are read")
+    });
+}
+
 /// The rate with which a line is compared.
 #[derive(Clone, Copy)]
 enum Yardstick {
@@ -116,6 +134,7 @@ impl DiskBench<'_> {
                 }
             });
         };
+        wait_until_quiet(disks);
         on_all(SpinningDisk::make_cold);
         disks.iter().map(SpinningDisk::take_counts).for_each(drop);
         let begun = Instant::now();
