@@ -41,6 +41,7 @@ mod pipeline;
 mod queue;
 mod read;
 pub(crate) mod read_only;
+mod series;
 mod settings;
 mod shared_disk;
 mod snapshot;
@@ -48,6 +49,7 @@ mod store;
 #[cfg(test)]
 mod tests;
 mod threads;
+mod turn;
 
 pub use damage::DamageReport;
 pub(crate) use entry::value_residue;
@@ -56,6 +58,7 @@ pub use error::EngineError;
 pub use lifecycle::Jump;
 pub use namespace::{KeyPage, KeyStat, Namespace, NamespaceOptions, Usage};
 pub(crate) use queue::WriteAnswer;
+pub(crate) use read::ReadPattern;
 pub use read::{KeyVersion, RawEntry};
 pub use settings::{HISTORY_VERSIONS_MAX, NamespaceSettings};
 

@@ -1,8 +1,5 @@
-//! Adapts writes and reads to a disk that seeks. It loses 30 ms or more with each sync, and 10 ms with each jump
-//! between two readers, so it needs runs of several MiB.
+//! Adapts writes to a disk that seeks. It loses 30 ms or more with each sync, so a sync should cover several MiB.
 
-use parking_lot::Mutex;
-use std::collections::VecDeque;
 use std::ops::Range;
 use std::sync::atomic::{AtomicU32, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
@@ -22,34 +19,13 @@ const UNSYNCED_TIME_MAX: Duration = Duration::from_secs(2);
 /// The bounds of that limit, in bytes.
 const UNSYNCED_BYTES: Range<usize> = (8 << 20)..(32 << 20);
 
-/// Smaller values are no pieces of a long shard.
-const LARGE_VALUE_BYTES: u64 = 256 << 10;
-/// A read continues a run if it begins this near to the end of the run. Two writers may have taken turns in the file.
-const NEAR_BYTES: u64 = 2 << 20;
-/// A run is read ahead after this many reads, so that the first pieces of a file cost no more than themselves.
-const READS_BEFORE_AHEAD: u32 = 3;
-/// A shard of a datafile of the default size, with four data shards.
-const AHEAD_BYTES: u64 = 17 << 20;
-const RUNS_MAX: usize = 16;
-
-/// What a namespace has learned about its disk and its readers.
+/// What a namespace has learned about its disk.
 #[derive(Debug, Default)]
 pub(super) struct DiskPace {
     last_sync_us: AtomicU64,
     /// The slow syncs that are still tolerated.
     tolerance: AtomicU32,
     unsynced_bytes_max: AtomicUsize,
-    /// The newest is last.
-    runs: Mutex<VecDeque<Run>>,
-}
-
-/// Reads that follow each other in one datafile.
-#[derive(Debug)]
-struct Run {
-    file: u32,
-    end: u64,
-    reads: u32,
-    ahead_end: u64,
 }
 
 impl DiskPace {
@@ -97,61 +73,11 @@ impl DiskPace {
         let measured = self.unsynced_bytes_max.load(Ordering::Relaxed);
         measured.clamp(UNSYNCED_BYTES.start, UNSYNCED_BYTES.end)
     }
-
-    /// Notes a read that has to wait for the disk. Returns the bytes of the datafile that should be read with it.
-    /// `end_before` returns where the values end that belong to this one, within a limit. What follows them may be
-    /// parity, which nobody reads.
-    pub(super) fn note_read(
-        &self,
-        file: u32,
-        read: Range<u64>,
-        end_before: impl FnOnce(u64) -> u64,
-    ) -> Option<Range<u64>> {
-        if read.end - read.start < LARGE_VALUE_BYTES {
-            return None;
-        }
-        let mut runs = self.runs.lock();
-        let continued = runs.iter().rposition(|run| {
-            run.file == file
-                && read.end + NEAR_BYTES >= run.end
-                && read.start <= run.end.max(run.ahead_end) + NEAR_BYTES
-        });
-        let mut run = continued.and_then(|at| runs.remove(at)).unwrap_or(Run {
-            file,
-            end: 0,
-            reads: 0,
-            ahead_end: 0,
-        });
-        run.end = run.end.max(read.end);
-        run.reads = run.reads.saturating_add(1);
-        let ahead = (run.reads >= READS_BEFORE_AHEAD && read.end > run.ahead_end).then(|| {
-            run.ahead_end = end_before(read.start + AHEAD_BYTES);
-            read.start..run.ahead_end
-        });
-        if runs.len() == RUNS_MAX {
-            runs.pop_front();
-        }
-        runs.push_back(run);
-        ahead
-    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    const PIECE: u64 = 512 << 10;
-
-    #[test]
-    fn two_sequential_readers_get_long_runs_and_scattered_reads_get_none() {
-        let pace = DiskPace::default();
-        let read = |file, piece: u64| {
-            pace.note_read(file, piece * PIECE..(piece + 1) * PIECE, |limit| limit)
-        };
-        let runs = (0..128).flat_map(|piece| [read(1, piece), read(2, piece)]);
-        assert_eq!(runs.flatten().count(), 2 * 4);
-        assert!((0..100).all(|number| read(3, number * 7_919 % 500 * 8).is_none()));
-    }
 
     #[test]
     fn a_fast_disk_counts_as_slow_only_after_many_slow_syncs() {

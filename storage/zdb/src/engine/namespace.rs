@@ -7,7 +7,7 @@ use super::index::OrderedKey;
 use super::lifecycle::{load_settings, remove_deleted};
 use super::pipeline::Pipeline;
 use super::queue::{CommitQueue, WriteAnswer};
-use super::read::{KeyVersion, RawEntry, ReadMode};
+use super::read::{KeyVersion, RawEntry, ReadMode, ReadPattern};
 use super::settings::{DELETED, MARKER, NamespaceSettings};
 use super::shared_disk::SharedDisk;
 use super::store::{DatafileStore, lock_directory};
@@ -192,12 +192,21 @@ impl Namespace {
 
     /// Read and verify the value of a key.
     pub async fn get(&self, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
-        if let Some(known) = self.get_cached(key) {
-            return known;
+        self.get_as(key, ReadPattern::Series).await
+    }
+
+    /// Like [`Namespace::get`], which assumes that a series is read.
+    pub(crate) async fn get_as(
+        &self,
+        key: &[u8],
+        pattern: ReadPattern,
+    ) -> Result<Option<Bytes>, EngineError> {
+        if let Some(known) = self.shared.get_cached(key, pattern)? {
+            return Ok(known);
         }
         let shared = Arc::clone(&self.shared);
         let key = key.to_vec();
-        let read = tokio::task::spawn_blocking(move || shared.get(&key)).await;
+        let read = tokio::task::spawn_blocking(move || shared.get(&key, pattern)).await;
         read.unwrap_or(Err(EngineError::Closed))
     }
 
@@ -213,12 +222,12 @@ impl Namespace {
 
     /// Like [`Namespace::get`], but blocks the current thread.
     pub fn get_blocking(&self, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
-        self.shared.get(key)
+        self.shared.get(key, ReadPattern::Series)
     }
 
     /// Read and verify the value of a key if that needs no disk access; otherwise `None`.
     pub fn get_cached(&self, key: &[u8]) -> Option<Result<Option<Bytes>, EngineError>> {
-        self.shared.get_cached(key).transpose()
+        self.shared.get_cached(key, ReadPattern::Single).transpose()
     }
 
     /// Read and verify a version of a key, `None` for the current one. Returns `Ok(None)` if the
@@ -527,15 +536,21 @@ impl NamespaceInner {
         self.store.check_directory_recently()
     }
 
-    fn get(&self, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
+    fn get(&self, key: &[u8], pattern: ReadPattern) -> Result<Option<Bytes>, EngineError> {
         self.check_readable()?;
-        let stored = self.disk_waits.during(|| self.store.get(key))?;
-        Ok(stored.map(|stored| stored.value))
+        let stored = self
+            .disk_waits
+            .during(|| self.store.read(key, ReadMode::Wait, pattern))?;
+        Ok(stored.flatten().map(|stored| stored.value))
     }
 
-    fn get_cached(&self, key: &[u8]) -> Result<Option<Option<Bytes>>, EngineError> {
+    fn get_cached(
+        &self,
+        key: &[u8],
+        pattern: ReadPattern,
+    ) -> Result<Option<Option<Bytes>>, EngineError> {
         self.check_readable()?;
-        let read = self.store.read(key, ReadMode::Cached)?;
+        let read = self.store.read(key, ReadMode::Cached, pattern)?;
         Ok(read.map(|found| found.map(|stored| stored.value)))
     }
 }

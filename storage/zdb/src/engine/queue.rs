@@ -2,10 +2,11 @@
 
 use super::EngineError;
 use super::commit::{WriteEffect, WriteOperation, WriteResult};
+use super::turn::{Choice, Turn};
 use bytes::Bytes;
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use std::collections::VecDeque;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 use tokio::sync::oneshot;
 
 /// Limits of one commit. The byte limit is small, so that with large values the disk writes one
@@ -21,10 +22,19 @@ struct QueuedOperation {
 #[derive(Default)]
 struct QueueState {
     waiting: VecDeque<QueuedOperation>,
+    turn: Option<Turn>,
     closed: bool,
 }
 
-/// Writes in order of arrival.
+impl QueueState {
+    fn choose(&self, patience: Duration, now: Instant) -> Choice {
+        let waiting = self.waiting.iter().map(|queued| &queued.operation);
+        let turn = self.turn.as_ref();
+        turn.map_or(Choice::Take(0), |turn| turn.choose(waiting, patience, now))
+    }
+}
+
+/// Writes in order of arrival, except for the pieces that wait for their [`Turn`].
 #[derive(Default)]
 pub(super) struct CommitQueue {
     state: Mutex<QueueState>,
@@ -80,8 +90,9 @@ impl CommitQueue {
         self.wake.notify_all();
     }
 
-    /// Wait for the next batch, until a deadline if one is given. Only the commit thread calls this.
-    pub(super) fn next(&self, until: Option<Instant>) -> NextWork {
+    /// Wait for the next batch, until a deadline if one is given. `patience` is the wait for the next piece
+    /// of a turn. Only the commit thread calls this.
+    pub(super) fn next(&self, until: Option<Instant>, patience: Duration) -> NextWork {
         let mut state = self.state.lock();
         while state.waiting.is_empty() {
             if state.closed {
@@ -97,16 +108,25 @@ impl CommitQueue {
                 }
             }
         }
-        NextWork::Batch(take_batch(&mut state))
+        loop {
+            match state.choose(patience, Instant::now()) {
+                Choice::Take(first) => return NextWork::Batch(take_batch(&mut state, first)),
+                Choice::WaitUntil(until) => drop(self.wake.wait_until(&mut state, until)),
+            }
+        }
     }
 }
 
-fn take_batch(state: &mut MutexGuard<'_, QueueState>) -> QueuedBatch {
+fn take_batch(state: &mut MutexGuard<'_, QueueState>, first: usize) -> QueuedBatch {
     let mut batch = QueuedBatch {
         operations: Vec::new(),
         answers: Vec::new(),
     };
     let mut bytes = 0;
+    // The operations that were passed have other keys.
+    if let Some(chosen) = state.waiting.remove(first) {
+        state.waiting.push_front(chosen);
+    }
     while let Some(next) = state.waiting.front() {
         bytes += next.operation.bytes();
         let full = batch.operations.len() >= BATCH_OPERATIONS_MAX || bytes > BATCH_BYTES_MAX;
@@ -117,6 +137,9 @@ fn take_batch(state: &mut MutexGuard<'_, QueueState>) -> QueuedBatch {
             batch.operations.push(next.operation);
             batch.answers.push(next.answer);
         }
+    }
+    if let Some(last) = batch.operations.last() {
+        state.turn = Turn::after(state.turn.take(), last, Instant::now());
     }
     batch
 }

@@ -5,11 +5,14 @@ use super::EngineError;
 use super::damage::DamageReport;
 use super::entry::{EntryHeader, header_bytes};
 use super::index::{EntryLocation, IndexEntry};
+use super::series::{LARGE_VALUE_BYTES, RecentRuns, prefix_of};
 use super::store::{DatafileStore, StoreState, file_name};
 use bytes::Bytes;
+use parking_lot::Mutex;
 use qsfs_disk::datafile::{DatafileError, DatafileReader, Frame, frame_bytes};
 use std::ops::Range;
 use std::sync::Arc;
+use std::time::Instant;
 
 /// A version of a key.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -75,6 +78,22 @@ pub(super) enum ReadMode {
     Cached,
 }
 
+/// Whether the reader of a value will probably want the values that follow it in its series.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ReadPattern {
+    Single,
+    Series,
+}
+
+/// What a namespace reads ahead.
+#[derive(Debug, Default)]
+pub(super) struct ReadAhead {
+    runs: Mutex<RecentRuns>,
+    /// Held while a run is requested from the kernel, which takes it in small steps. The steps of two runs would
+    /// otherwise alternate in the queue of the disk.
+    requesting: Mutex<()>,
+}
+
 impl DatafileStore {
     /// Read and verify the value of a key. With [`ReadMode::Cached`], returns `None` if that needs
     /// disk access.
@@ -82,6 +101,7 @@ impl DatafileStore {
         &self,
         key: &[u8],
         mode: ReadMode,
+        pattern: ReadPattern,
     ) -> Result<Option<Option<StoredValue>>, EngineError> {
         let state = self.state.read();
         let Some(entry) = state.index.get(key)? else {
@@ -89,12 +109,42 @@ impl DatafileStore {
         };
         let expected = ExpectedEntry::of(&state, key, &entry);
         drop(state);
+        if pattern == ReadPattern::Series && !self.request_run(key, &expected, mode) {
+            return Ok(None);
+        }
         Ok(self.fetch(key, &expected, mode)?.map(Some))
+    }
+
+    /// Has the kernel read a large value, and perhaps the rest of its series. Returns false if `mode` forbids the wait
+    /// for that. The value must then not even be tried, because the attempt would make the kernel read it out of turn.
+    fn request_run(&self, key: &[u8], expected: &ExpectedEntry, mode: ReadMode) -> bool {
+        let EntryLocation { file, offset } = expected.location;
+        let frame = offset..offset + frame_bytes(expected.payload_bytes.into());
+        let ReadAhead { runs, requesting } = &self.read_ahead;
+        let is_requested = || runs.lock().covers(file, &frame, Instant::now());
+        if frame.end - frame.start < LARGE_VALUE_BYTES || is_requested() {
+            return true;
+        }
+        if mode == ReadMode::Cached {
+            return false;
+        }
+        let _alone = requesting.lock();
+        if let Some(reader) = expected.reader.as_ref().filter(|_| !is_requested()) {
+            let first = self.start_of_series(key, file);
+            let limits = runs.lock().limits_for(key, &frame, first);
+            // What follows the series may be parity, which nobody reads.
+            let run = limits.start..self.end_of_series(key, file, frame.end..limits.end);
+            reader.read_ahead(run.clone());
+            runs.lock().add(key, file, run, Instant::now());
+        }
+        true
     }
 
     /// Read and verify the value of a key.
     pub(super) fn get(&self, key: &[u8]) -> Result<Option<StoredValue>, EngineError> {
-        Ok(self.read(key, ReadMode::Wait)?.flatten())
+        Ok(self
+            .read(key, ReadMode::Wait, ReadPattern::Single)?
+            .flatten())
     }
 
     /// Read the first bytes of a value without verifying them. They are empty if the disk has lost them.
@@ -144,14 +194,7 @@ impl DatafileStore {
             return Err(self.corrupt(key, DatafileError::NoFrame { path, offset }));
         };
         let read = match mode {
-            ReadMode::Wait => {
-                let frame = offset..offset + frame_bytes(expected.payload_bytes.into());
-                let end_before = |limit| self.end_of_series(key, file, frame.end..limit);
-                if let Some(run) = self.pace.note_read(file, frame.clone(), end_before) {
-                    reader.read_ahead(run);
-                }
-                reader.read_sized(offset, expected.payload_bytes).map(Some)
-            }
+            ReadMode::Wait => reader.read_sized(offset, expected.payload_bytes).map(Some),
             ReadMode::Cached if expected.payload_bytes > CACHED_BYTES_MAX => return Ok(None),
             ReadMode::Cached => reader.read_cached(offset, expected.payload_bytes),
         };
@@ -176,8 +219,14 @@ impl DatafileStore {
         }))
     }
 
-    /// Returns where the values end that follow this key, as far as they lie `within` a part of a datafile. The keys of
-    /// the pieces of a shard end with consecutive big-endian numbers.
+    /// Returns the offset of the first value in the series of this key, if that is in this datafile.
+    fn start_of_series(&self, key: &[u8], file: u32) -> Option<u64> {
+        let key = [prefix_of(key), &0_u32.to_be_bytes()].concat();
+        let location = self.state.read().index.get(&key).ok()??.location;
+        (location.file == file).then_some(location.offset)
+    }
+
+    /// Returns where the values end that follow this key, as far as they lie `within` a part of a datafile.
     fn end_of_series(&self, key: &[u8], file: u32, within: Range<u64>) -> u64 {
         let Some((prefix, number)) = key.split_last_chunk() else {
             return within.start;

@@ -16,6 +16,7 @@ use super::load::{self, LoadedNamespace};
 use super::manifest::ManifestEntry;
 use super::packs::Packs;
 use super::pending::PendingEntries;
+use super::read::ReadAhead;
 use super::settings::StoredSettings;
 use super::{EngineError, EngineOptions, SyncPolicy, snapshot};
 use parking_lot::{Condvar, Mutex, RwLock};
@@ -76,6 +77,7 @@ pub(super) struct DatafileStore {
     pub(super) directory_checked_ms: AtomicU64,
     pub(super) opened: Instant,
     pub(super) pace: DiskPace,
+    pub(super) read_ahead: ReadAhead,
     /// Released by `close`, even if connections still refer to the namespace.
     lock: Mutex<Option<Box<dyn MediaLock>>>,
 }
@@ -221,6 +223,7 @@ impl DatafileStore {
             directory_checked_ms: AtomicU64::new(0),
             opened: Instant::now(),
             pace: DiskPace::default(),
+            read_ahead: ReadAhead::default(),
             media,
             dir: dir.to_owned(),
             datafile_bytes: options.datafile_bytes,

@@ -150,7 +150,10 @@ impl NamespaceInner {
         let mut idle_at = Some(Instant::now() + IDLE_AFTER);
         let mut syncer = SyncThread::default();
         loop {
-            match self.queue.next(sync_at.or(idle_at)) {
+            match self
+                .queue
+                .next(sync_at.or(idle_at), self.store.pace.linger())
+            {
                 NextWork::Closed => break,
                 NextWork::Batch(batch) => {
                     self.commit(batch, &mut syncer);

@@ -12,7 +12,7 @@ use super::{
     value_commands,
 };
 use crate::client::Password;
-use crate::engine::{DEFAULT_NAMESPACE, EngineError, Namespace, VALUE_BYTES_MAX};
+use crate::engine::{DEFAULT_NAMESPACE, EngineError, Namespace, ReadPattern, VALUE_BYTES_MAX};
 use bytes::Bytes;
 use qsfs_link::{Class, SharedClass};
 use rand::rngs::OsRng;
@@ -309,6 +309,14 @@ impl ClientSession {
         match self.server.watch.next(wanted, time_limit).await {
             Some(command) => Ok(RespValue::simple(command.name())),
             None => Err(RespValue::error("Timeout")),
+        }
+    }
+
+    /// Read-ahead and repairs go through whole shards. What a program waits for may be all that it wants.
+    pub(super) fn read_pattern(&self) -> ReadPattern {
+        match self.class.get() {
+            Class::ReadAhead | Class::Background => ReadPattern::Series,
+            Class::Urgent | Class::Read | Class::Push => ReadPattern::Single,
         }
     }
 

@@ -3,7 +3,7 @@
 use super::namespace_commands::blocking;
 use super::resp::{RespValue, engine_error};
 use super::session::{ClientSession, CommandResponse};
-use crate::engine::{EngineError, KEY_BYTES_MAX, KeyStat, Namespace, WriteAnswer};
+use crate::engine::{EngineError, KEY_BYTES_MAX, KeyStat, Namespace, ReadPattern, WriteAnswer};
 use bytes::Bytes;
 use std::ops::Range;
 use std::sync::Arc;
@@ -62,6 +62,7 @@ pub(super) struct Values {
     pub(super) array: bool,
     /// The bytes of each value that are sent, if not all.
     part: Option<Range<usize>>,
+    pattern: ReadPattern,
 }
 
 impl Values {
@@ -74,7 +75,7 @@ impl Values {
 
     /// Read the value of a key as a reply.
     pub(super) async fn read(&self, key: &[u8]) -> Result<RespValue, EngineError> {
-        let value = self.namespace.get(key).await?;
+        let value = self.namespace.get_as(key, self.pattern).await?;
         let sent = |value: Bytes| match &self.part {
             Some(part) => crate::part_of(&value, part),
             None => value,
@@ -151,6 +152,7 @@ pub(super) fn get(
         keys: request,
         array: false,
         part: None,
+        pattern: session.read_pattern(),
     }))
 }
 
@@ -172,6 +174,7 @@ pub(super) fn get_part(
     Ok(CommandResponse::Values(Values {
         keys: vec![key_argument(key)?.clone()],
         part: Some(start..start.saturating_add(number(length)?)),
+        pattern: ReadPattern::Single,
         namespace: Arc::clone(session.current()?),
         array: false,
     }))
@@ -193,6 +196,7 @@ pub(super) fn mget(
         keys: request,
         array: true,
         part: None,
+        pattern: session.read_pattern(),
     }))
 }
 

@@ -1,0 +1,130 @@
+//! Lets simultaneous pushes to a slow disk take turns, a shard at a time. If their pieces alternated in the datafile,
+//! every later read of a shard would pass over the pieces of the other. There is no I/O here.
+
+use super::commit::{WriteAction, WriteOperation};
+use super::series::{LARGE_VALUE_BYTES, prefix_of};
+use bytes::Bytes;
+use std::time::{Duration, Instant};
+
+/// A turn lasts at most this many times the wait for one piece, so that a slow writer cannot hold up a quick one.
+const PATIENCES_PER_TURN: u32 = 20;
+
+/// The shard whose pieces are written before those of other shards.
+#[derive(Debug)]
+pub(super) struct Turn {
+    /// What the keys of its pieces begin with.
+    prefix: Bytes,
+    began: Instant,
+    last_piece: Instant,
+}
+
+/// What the commit thread does next.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Choice {
+    /// Take the waiting operation at this position.
+    Take(usize),
+    /// Wait for the next piece of the turn.
+    WaitUntil(Instant),
+}
+
+/// Only the pieces that clients push are written once.
+fn is_large_piece(operation: &WriteOperation) -> bool {
+    matches!(&operation.action, WriteAction::Set { value, once: true, .. } if value.len() as u64 >= LARGE_VALUE_BYTES)
+}
+
+impl Turn {
+    /// Returns the turn after this operation. The first piece begins none, because it may be the whole shard.
+    pub(super) fn after(turn: Option<Self>, taken: &WriteOperation, now: Instant) -> Option<Self> {
+        let prefix = prefix_of(&taken.key);
+        if !is_large_piece(taken) || taken.key[prefix.len()..].iter().all(|byte| *byte == 0) {
+            return None;
+        }
+        let same = turn.filter(|turn| turn.prefix == prefix);
+        Some(Self {
+            prefix: taken.key.slice(..prefix.len()),
+            began: same.map_or(now, |turn| turn.began),
+            last_piece: now,
+        })
+    }
+
+    /// Chooses among the waiting operations. Only large pieces of other shards are passed, so the operations on one
+    /// key keep their order, and small writes never wait.
+    pub(super) fn choose<'a>(
+        &self,
+        waiting: impl Iterator<Item = &'a WriteOperation>,
+        patience: Duration,
+        now: Instant,
+    ) -> Choice {
+        let end = self.began + patience * PATIENCES_PER_TURN;
+        if now >= end {
+            return Choice::Take(0);
+        }
+        for (position, operation) in waiting.enumerate() {
+            if prefix_of(&operation.key) == self.prefix {
+                return Choice::Take(position);
+            }
+            if !is_large_piece(operation) {
+                return Choice::Take(0);
+            }
+        }
+        match end.min(self.last_piece + patience) {
+            until if until > now => Choice::WaitUntil(until),
+            _ => Choice::Take(0),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![expect(clippy::unwrap_used, reason = "tests")]
+    use super::*;
+
+    const PATIENCE: Duration = Duration::from_millis(50);
+
+    fn piece(shard: u8, number: u8, bytes: usize) -> WriteOperation {
+        WriteOperation {
+            key: vec![shard, 0, 0, 0, number].into(),
+            action: WriteAction::Set {
+                value: vec![0; bytes].into(),
+                crc: 0,
+                timestamp: None,
+                restores: false,
+                once: true,
+            },
+        }
+    }
+
+    fn large(shard: u8, number: u8) -> WriteOperation {
+        piece(shard, number, 512 << 10)
+    }
+
+    #[test]
+    fn a_shard_keeps_its_turn_while_its_pieces_keep_coming() {
+        let now = Instant::now();
+        let turn = Turn::after(None, &large(1, 1), now).unwrap();
+        let choose = |waiting: &[WriteOperation], at| turn.choose(waiting.iter(), PATIENCE, at);
+        assert_eq!(choose(&[large(2, 0), large(1, 2)], now), Choice::Take(1));
+        assert_eq!(
+            choose(&[large(2, 0)], now),
+            Choice::WaitUntil(now + PATIENCE)
+        );
+        assert_eq!(choose(&[large(2, 0)], now + PATIENCE), Choice::Take(0));
+        let late = now + PATIENCE * PATIENCES_PER_TURN;
+        assert_eq!(choose(&[large(2, 0), large(1, 2)], late), Choice::Take(0));
+    }
+
+    #[test]
+    fn small_writes_and_fast_disks_never_wait() {
+        let now = Instant::now();
+        assert!(Turn::after(None, &large(1, 0), now).is_none());
+        let turn = Turn::after(None, &large(1, 1), now).unwrap();
+        let waiting = [large(2, 0), piece(3, 0, 100), large(1, 2)];
+        assert_eq!(turn.choose(waiting.iter(), PATIENCE, now), Choice::Take(0));
+        let waiting = [large(2, 0), large(1, 2)];
+        assert_eq!(
+            turn.choose(waiting.iter(), Duration::ZERO, now),
+            Choice::Take(0)
+        );
+        assert!(Turn::after(Some(turn), &piece(1, 2, 100), now).is_none());
+    }
+}
