@@ -22,7 +22,7 @@ const FAST_BYTES_PER_S: f64 = 32e6;
 /// A backend with a shorter round trip is in the client's own network. Other backends would add no uplink there, and
 /// the disks would have to jump between scattered pieces.
 const LOCAL_ROUND_TRIP_S: f64 = 0.002;
-/// Pieces of such a backend are requested directly from this capacity on.
+/// Pieces of such a backend are requested directly from this capacity on, and until its capacity is settled.
 const LOCAL_BYTES_PER_S: f64 = 4e6;
 
 /// The state of one piece of a row, from the view of the wanted piece.
@@ -56,6 +56,7 @@ impl Offer {
     /// offers.
     pub(super) fn is_obvious(&self) -> bool {
         let enough = match self.speed.round_trip_s < LOCAL_ROUND_TRIP_S {
+            true if !self.speed.is_settled => 0.0,
             true => LOCAL_BYTES_PER_S,
             false => FAST_BYTES_PER_S,
         };

@@ -23,6 +23,8 @@ const FLOWING_AFTER_BYTES: u64 = 32 << 10;
 const MEASURED_AFTER_BYTES: f64 = 256.0 * 1024.0;
 /// After this time a measurement counts, however few bytes have arrived.
 const MEASURED_AFTER_S: f64 = 0.4;
+/// The faded time of a measurement that is settled. A meter reaches it after two seconds.
+const SETTLED_AFTER_S: f64 = 1.1;
 /// Time constant with which earlier samples fade.
 const FADE_S: f64 = 1.5;
 /// Age at which a measurement is dropped, so that a backend that was slow gets another chance.
@@ -104,6 +106,8 @@ pub(super) struct Speed {
     pub(super) pace: f64,
     /// Bytes per second without our other transfers; at least the pace.
     pub(super) capacity: f64,
+    /// Whether the pace was measured for longer than a spinning disk stays with another reader.
+    pub(super) is_settled: bool,
     /// Bytes that have arrived as part of answers that are still incomplete.
     pub(super) partial_bytes: f64,
     /// Whether requests wait for the backend, and nothing has arrived for longer than the delay and load of the link
@@ -199,6 +203,7 @@ impl Speeds {
                 round_trip_s,
                 pace,
                 capacity: pace.max(alone),
+                is_settled: history.pace.seconds >= SETTLED_AFTER_S && history.pace.is_recent(now),
                 partial_bytes: history.partial_bytes as f64,
                 silent: history.requests > 0 && history.quiet_s > patience_s,
                 avoided: observation.avoided,
