@@ -13,10 +13,14 @@ use qsfs_metad::placement::check_can_leave;
 use qsfs_proto::ErrorKind;
 use qsfs_proto::api::{Intent, MetadError, Mutation};
 use qsfs_proto::status::BackendState;
-use qsfs_proto::status::{BackendStatus, Status, holds_tails};
+use qsfs_proto::status::{BackendStatus, FindingKind, Status, holds_tails};
 use qsfs_zstor::id::BackendId;
 use std::path::Path;
 use std::time::Duration;
+
+const LOOK_EVERY: Duration = Duration::from_millis(500);
+/// How long `retire` waits for a writer to push its tail. An idle writer learns within 30 seconds that it should.
+const PUSH_WAIT_MAX: Duration = Duration::from_secs(90);
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum BackendCommand {
@@ -276,12 +280,36 @@ async fn wait_empty(
             };
             return Err(CommandError::new(ErrorKind::FindingsRemain, text).into());
         }
-        tokio::time::sleep(Duration::from_millis(500)).await;
+        tokio::time::sleep(LOOK_EVERY).await;
     }
 }
 
+/// Whether a backend that is leaving holds nothing but tails, which their writers are about to push.
+fn awaits_push(status: &Status, backend: &BackendStatus) -> bool {
+    let has_writer = |name: &String| {
+        (status.volumes.iter()).any(|volume| volume.name == *name && volume.writer.is_some())
+    };
+    let is_blocked =
+        (status.findings.iter()).any(|finding| finding.name == FindingKind::DrainBlocked.name());
+    matches!(
+        backend.state(),
+        Some(BackendState::Lost | BackendState::Draining)
+    ) && backend.shards == 0
+        && !backend.tails.is_empty()
+        && backend.tails.iter().all(has_writer)
+        && !is_blocked
+}
+
 async fn retire(connection: &ClusterConnection, id: u64, apply: bool) -> anyhow::Result<()> {
-    let status = connection.client().status().await?;
+    let deadline = tokio::time::Instant::now() + PUSH_WAIT_MAX;
+    let mut status = connection.client().status().await?;
+    while apply
+        && awaits_push(&status, find(&status, id)?)
+        && tokio::time::Instant::now() < deadline
+    {
+        tokio::time::sleep(LOOK_EVERY).await;
+        status = connection.client().status().await?;
+    }
     let backend = find(&status, id)?;
     if backend.shards > 0
         && matches!(

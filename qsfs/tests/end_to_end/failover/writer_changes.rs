@@ -145,4 +145,26 @@ fn a_backend_with_the_tail_of_a_lost_client_is_not_empty() {
         fs::read_to_string(next.dir.join("file")).unwrap(),
         "confirmed\n"
     );
+
+    // With a writer, `retire` failed until that writer had noticed the drain and pushed its tail.
+    shell(&next.dir, "echo more | dd of=other conv=fsync status=none");
+    let id = wait_for("a member of the next tail", || {
+        next.status(&cluster)["tail"]["backends"][0]
+            .as_u64()
+            .ok_or("none")
+    });
+    cluster
+        .qsfs(&["backend", "drain", &id.to_string(), "--apply"])
+        .ok();
+    wait_for("the shards to be moved", || {
+        let status = cluster.status()?;
+        let is_moved = status
+            .backends
+            .iter()
+            .any(|one| one.id == id && one.shards == 0);
+        holds(is_moved, "some are left".to_owned())
+    });
+    cluster
+        .qsfs(&["backend", "retire", &id.to_string(), "--apply"])
+        .ok();
 }
