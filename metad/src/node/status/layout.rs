@@ -67,8 +67,9 @@ impl<'a> Layout<'a> {
             .followers
             .iter()
             .filter(|one| one.problem().is_none());
-        followers
-            .filter_map(|follower| follower.holder.rsplit_once(':'))
+        (followers.map(|follower| &follower.holder))
+            .chain(&volume.writer)
+            .filter_map(|holder| holder.rsplit_once(':'))
             .any(|(mounted_at, _)| mounted_at == host)
     }
 
@@ -88,7 +89,7 @@ impl<'a> Layout<'a> {
                 nodes: 0,
                 backends: 0,
             } => {
-                return "The files may not survive the loss of a disk.".to_owned();
+                return "The files may not survive the loss of one more disk.".to_owned();
             }
             LossBudget {
                 locations: 0,
