@@ -21,6 +21,7 @@ use qsfs_admin::policy;
 pub(crate) use qsfs_admin::volume::NewVolume;
 use qsfs_admin::volume::SettingsChange;
 use qsfs_proto::api::{FsyncMode, Mutation, Volume, VolumeSettings};
+use qsfs_proto::units::counted;
 use qsfs_zstor::id::VolumeName;
 use qsfs_zstor::placement::RequiredSurvival;
 use qsfs_zstor::policy::{Geometry, Policy};
@@ -303,12 +304,21 @@ async fn create_and_report(
 fn policy_summary(policy: &Policy) -> String {
     let data = policy.geometry.data();
     let total = policy.geometry.total();
-    format!(
-        "policy {}, survives the loss of any {} locations and of any {} nodes; {:.2} bytes stored per byte",
-        policy.geometry,
-        policy.survive_locations,
+    let locations = u64::from(policy.survive_locations);
+    let loss = match (locations, u64::from(policy.survive_nodes)) {
+        (0, 0) => counted((total - data) as u64, "disk"),
+        (0, nodes) => counted(nodes, "node"),
         // A policy that survives the loss of some locations also survives the loss of as many nodes.
-        policy.survive_nodes.max(policy.survive_locations),
+        (_, nodes) if nodes <= locations => counted(locations, "location"),
+        (_, nodes) => format!(
+            "{} or {}",
+            counted(locations, "location"),
+            counted(nodes, "node")
+        ),
+    };
+    format!(
+        "policy {}, survives the loss of {loss}; {:.2} bytes stored per byte",
+        policy.geometry,
         total as f64 / data as f64
     )
 }
