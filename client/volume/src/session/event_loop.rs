@@ -161,7 +161,8 @@ impl EventLoop {
         let TransferContext {
             backends, store, ..
         } = &self.context;
-        let is_idle = !store.backlog().status().moving;
+        // A writer with unpushed changes must learn soon that a member of its tail has failed.
+        let is_idle = !store.backlog().status().moving && store.at_risk().bytes == 0;
         match is_idle && !backends.is_short_of_room(self.context.policy().geometry) {
             true => IDLE_REFRESH_AFTER,
             false => REFRESH_EVERY / 2,

@@ -203,6 +203,11 @@ impl Session {
                     context.store.stop_as_twin(volume.epoch);
                     context.epoch.renew_now();
                 }
+                // A new policy usually follows new backends, without which the tail would stay at one location. After
+                // a failure, the routine refresh finds them.
+                if volume.policy != context.policy() {
+                    let _ = context.backends.refresh(Duration::ZERO).await;
+                }
                 apply_settings(&view, &context, &store, &mount, fsync);
                 if is_snapshot {
                     view.tail.log.segments.clear();
