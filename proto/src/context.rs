@@ -37,9 +37,10 @@ pub const CONTEXT_BYTES_MAX: u64 = 1 << 20;
 pub enum ContextError {
     /// There is no file at any of the known paths.
     #[error(
-        "no cluster file: give --cluster FILE, set {CONTEXT_VARIABLE}, or put one at {}; `qsfs client join TOKEN` \
-         writes one for an existing cluster, `qsfs metad bootstrap` and `qsfs dev` for a new one. To mount a volume, \
-         its recovery kit is enough: --kit FILE",
+        "no cluster file: give --cluster FILE, set {CONTEXT_VARIABLE}, or put one at {}. If root has set up this \
+         machine, run the command with `sudo -H`. Otherwise `qsfs join` or `qsfs client join` writes the file for an \
+         existing cluster, and `qsfs init`, `qsfs metad bootstrap` or `qsfs dev` for a new one. To mount a volume, its \
+         recovery kit is enough: --kit FILE",
         .0.join(" or ")
     )]
     NotFound(Vec<String>),

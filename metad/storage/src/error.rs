@@ -57,7 +57,8 @@ pub enum NodeError {
     },
     /// The data directory holds no node.
     #[error(
-        "{path} holds no metad: create one with `qsfs metad bootstrap` or `qsfs metad join`",
+        "{path} holds no metad: run this on a machine with a metadata node, or create one here with \
+         `qsfs metad bootstrap` or `qsfs metad join`",
         path = path.display()
     )]
     Empty {
