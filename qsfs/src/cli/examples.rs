@@ -9,6 +9,11 @@ join TOKEN --location parents --disk /disks/a --kit photos.kit
 join TOKEN --kit photos.kit
 move /disks/a/Pictures /mnt/photos/Pictures
 dev ./mnt
+dev up ./mnt --locations 3
+dev ps
+dev kill loc1
+dev start loc1
+dev down
 status
 doctor
 health
@@ -76,10 +81,18 @@ backend retire 3 --apply
 location list
 agent join TOKEN --location home --backend /disks/a=4TiB --no-serve
 agent set --tails /var/lib/qsfs --maintenance-at 03:00 --apply
+agent serve --data /var/lib/qsfs/agent
+agent set-delete-delay 7d --apply
 agent set-address 10.0.0.12:7410 --apply
 metad bootstrap --location home --no-serve
 metad join TOKEN --location office --no-serve
+metad serve --data /var/lib/qsfs/metad
 metad members
+metad settings
+metad transfer mini
+metad notify-test
+metad watch
+metad inspect --data /var/lib/qsfs/metad
 metad remove tower --apply
 metad set-address mini 10.0.0.12:7400 --apply
 metad backup --data /var/lib/qsfs/metad --to /backup/qsfs.backup
@@ -106,6 +119,8 @@ mirror photos /mnt/usb/qsfs
 mirror photos s3://my-bucket/qsfs --credentials bucket.env --follow
 extract --kit photos.kit --from /mnt/disk1 --from /mnt/disk2 --to restored
 recover --from-backends /disks/a /disks/b --kit photos.kit --location home
+kubernetes secrets --authority /var/lib/qsfs/metad --namespace qsfs
+kubernetes certificate --authority /var/lib/qsfs/metad --to cluster.toml
 key rotate /mnt/photos --new-kit photos-new.kit --apply
 key reencrypt photos
 key print-kit --kit photos.kit
