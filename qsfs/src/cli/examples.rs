@@ -184,14 +184,7 @@ mod tests {
         let without: Vec<_> = without.map(Command::get_name).collect();
         assert_eq!(
             without,
-            [
-                "csi",
-                "kubernetes",
-                "zdb",
-                "completions",
-                "man-pages",
-                "version"
-            ]
+            ["csi", "zdb", "completions", "man-pages", "version"]
         );
     }
 }
