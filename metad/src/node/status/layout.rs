@@ -67,8 +67,15 @@ impl<'a> Layout<'a> {
             .followers
             .iter()
             .filter(|one| one.problem().is_none());
+        // The writer is usually at the main home, so a host name that both homes have proves nothing.
+        let namesakes = self
+            .nodes
+            .iter()
+            .flatten()
+            .filter(|node| node.process.host == host);
+        let is_unique = namesakes.count() <= 1;
         (followers.map(|follower| &follower.holder))
-            .chain(&volume.writer)
+            .chain(volume.writer.iter().filter(|_| is_unique))
             .filter_map(|holder| holder.rsplit_once(':'))
             .any(|(mounted_at, _)| mounted_at == host)
     }
