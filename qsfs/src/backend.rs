@@ -19,7 +19,8 @@ use std::path::Path;
 use std::time::Duration;
 
 const LOOK_EVERY: Duration = Duration::from_millis(500);
-/// How long `retire` waits for a writer to push its tail. An idle writer learns within 30 seconds that it should.
+/// How long `retire` waits for a writer to push its tail. A slow link may need longer, and the error then names
+/// `drain --wait`.
 const PUSH_WAIT_MAX: Duration = Duration::from_secs(90);
 
 #[derive(Debug, Subcommand)]
