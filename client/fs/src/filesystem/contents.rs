@@ -45,6 +45,16 @@ pub struct ContentsRead {
     pub missing: Vec<Missing>,
 }
 
+impl ContentsRead {
+    /// Returns the missing part if it is the whole read, and needs only one fetch. Such a read needs no buffer.
+    #[doc(hidden)]
+    pub fn as_one_fetch(&self) -> Option<Missing> {
+        let is_whole = |part: &Missing| part.bytes as usize == self.bytes;
+        (self.missing.first().copied())
+            .filter(|part| is_whole(part) && part.bytes <= FETCH_BYTES_MAX)
+    }
+}
+
 /// Target of `lseek`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Seek {
@@ -324,6 +334,28 @@ impl FileSystem {
             read = self.read(ino, offset, &mut buffer)?;
             buffer.truncate(read.bytes);
         }
+    }
+
+    /// Like [`Self::complete_read`], but the bytes of [`ContentsRead::as_one_fetch`] are not copied, and the buffer may
+    /// be empty for them.
+    #[doc(hidden)]
+    pub async fn complete_read_without_copy(
+        self: Arc<Self>,
+        ino: Ino,
+        offset: u64,
+        mut buffer: Vec<u8>,
+        read: ContentsRead,
+    ) -> Result<Bytes, FsError> {
+        if let Some(part) = read.as_one_fetch() {
+            match (self.store.fetch(part.datafile, part.offset, part.bytes)).await {
+                Ok(bytes) if bytes.len() == read.bytes => return Ok(bytes),
+                // The general path follows moved data, and reports a wrong length.
+                Ok(_) | Err(StoreError::Released(_)) => buffer.resize(read.bytes, 0),
+                Err(error) => return Err(error.into()),
+            }
+        }
+        let completed = self.complete_read(ino, offset, buffer, read).await;
+        completed.map(Bytes::from)
     }
 
     /// Fetches the missing parts of a read into its buffer, in parallel.

@@ -291,13 +291,11 @@ impl MountKind for Unshared {
                         WaitKind::CachedRead
                     };
                     let wait = self.parts.waits.begin(request, kind);
-                    self.read_remote(
-                        (file, offset),
-                        std::mem::take(buffer),
-                        read,
-                        wait,
-                        (reply, timer),
-                    );
+                    let buffer = match read.as_one_fetch() {
+                        Some(_) => Vec::new(),
+                        None => std::mem::take(buffer),
+                    };
+                    self.read_remote((file, offset), buffer, read, wait, (reply, timer));
                 }
                 Err(error) => reply.error(answer("read", &error)),
             }
