@@ -155,6 +155,9 @@ pub trait SharedHost: Send + Sync + 'static {
     /// Waits until the upload limit of this mount allows it to send so many bytes to the leader.
     async fn admit_upload(&self, bytes: usize);
 
+    /// Opens the connections for a push, because an upload has begun to arrive. Does not wait for them.
+    fn prepare_push(&self) {}
+
     /// Writes these parts to new datafiles, and starts their push. Blocking.
     fn stage(&self, parts: &[&[u8]]) -> Result<StagedData, StoreError>;
 

@@ -188,6 +188,9 @@ impl Leader {
                     self.advance();
                 }
                 ToLeader::Upload(data) if uploaded.len() + data.len() <= UPLOAD_BYTES_MAX => {
+                    if uploaded.is_empty() {
+                        self.host.prepare_push();
+                    }
                     uploaded.extend_from_slice(&data);
                 }
                 ToLeader::Request(number, Request::Stage(lengths)) => {

@@ -8,6 +8,7 @@ use crate::lease;
 use crate::store::staging::StagedDatafiles;
 use bytes::Bytes;
 use qsfs_fs::store_api::{DataExtent, StoreError};
+use qsfs_link::Class;
 use qsfs_proto::api::{Handover, MetadError, Mutation, is_shared_holder};
 use qsfs_shared::{DatafileState, Leadership, SharedMount};
 use qsfs_zstor::id::{ClientId, DatafileId};
@@ -206,6 +207,13 @@ impl Session {
 
     pub(crate) fn replicate_now(&self) {
         self.store.tail.wanted.notify_one();
+    }
+
+    /// See [`qsfs_shared::SharedHost::prepare_push`].
+    pub(crate) fn prepare_push(&self) {
+        let backends = &self.context.backends;
+        let candidates = backends.candidates(&backends.unfit()).into_iter();
+        backends.connect_ahead(Class::Push, candidates.map(|candidate| candidate.backend));
     }
 
     /// See [`qsfs_shared::SharedHost::stage`].

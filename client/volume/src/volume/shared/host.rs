@@ -193,6 +193,12 @@ impl SharedHost for VolumeHost {
         scheduler().upload().admit(Class::Push, bytes as u64).await;
     }
 
+    fn prepare_push(&self) {
+        if let Some(session) = self.session() {
+            session.prepare_push();
+        }
+    }
+
     fn stage(&self, parts: &[&[u8]]) -> Result<StagedData, StoreError> {
         let (extents, datafiles) = self.session().ok_or(StoreError::ReadOnly)?.stage(parts)?;
         Ok(StagedData {
