@@ -12,7 +12,8 @@ use tokio::sync::OwnedSemaphorePermit;
 /// The number of ranges at which a batch is complete. It keeps the journal record small.
 const RANGES_MAX: usize = 2048;
 /// The size at which the first batches of a file are complete. Small batches get all stages of an upload going soon.
-const BATCH_BYTES_MIN: usize = 2 << 20;
+/// With smaller ones, the calls fall behind the push at 100 Mbit/s and 80 ms, because they are made one by one.
+const BATCH_BYTES_MIN: usize = 3 << 20;
 /// The size at which later batches are complete. Each becomes a datafile, so large batches save records in metad.
 const BATCH_BYTES_MAX: usize = 16 << 20;
 /// A batch is complete when it has `1 / BATCH_PART` of what was written before it, within the limits above.
@@ -20,6 +21,12 @@ const BATCH_PART: usize = 24;
 /// The size at which all batches of the leading mount are complete, and the first ones of a file without a name.
 /// Larger batches would take too much memory, because the push holds them too.
 pub(super) const LEADER_BATCH_BYTES: usize = 8 << 20;
+
+/// Returns the size of the next upload of a large write. The write ends when the leader has pushed the last few
+/// uploads, so they stay small beside the whole.
+pub(super) fn upload_bytes_after(earlier_bytes: usize) -> usize {
+    (earlier_bytes / BATCH_PART).clamp(BATCH_BYTES_MIN, BATCH_BYTES_MAX)
+}
 
 /// Writes in the order in which programs made them.
 #[derive(Debug)]
@@ -167,11 +174,11 @@ impl WriteBuffer {
 
     /// Whether the open batch must be sealed before the next write.
     pub(super) fn is_batch_complete(&self, stages_here: bool, is_unnamed: bool) -> bool {
-        let grown = self.sealed_bytes / BATCH_PART;
+        let grown = upload_bytes_after(self.sealed_bytes);
         let bytes_max = match (stages_here, is_unnamed) {
             (true, _) => LEADER_BATCH_BYTES,
-            (false, true) => grown.clamp(LEADER_BATCH_BYTES, BATCH_BYTES_MAX),
-            (false, false) => grown.clamp(BATCH_BYTES_MIN, BATCH_BYTES_MAX),
+            (false, true) => grown.max(LEADER_BATCH_BYTES),
+            (false, false) => grown,
         };
         let open = self.open.as_ref();
         open.is_some_and(|batch| batch.data.len() >= bytes_max || batch.ranges.len() >= RANGES_MAX)

@@ -8,6 +8,8 @@ use super::stranding::Cause;
 use crate::blocking;
 use crate::error::SharedError;
 use crate::mount::calls::failure;
+use crate::mount::link::STAGING_MAX;
+use crate::mount::write_buffer::upload_bytes_after;
 use crate::mount::writes::INLINE_BYTES_MAX;
 use crate::mount::{Result, SharedMount};
 use crate::protocol::{Answer, Call, Reply, WriteData};
@@ -17,7 +19,7 @@ use qsfs_fs::namespace::Ino;
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::mpsc;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -25,14 +27,17 @@ use tokio::time::{Instant, sleep, timeout};
 const COLLECT_TIME: Duration = Duration::from_millis(100);
 /// Time between two checks whether the next parcel is due.
 const LOOK_EVERY: Duration = Duration::from_millis(50);
-/// A parcel takes what the link carries in this many seconds, within the two limits below. Each becomes a datafile.
+/// A parcel takes at most what the link carries in this many seconds, within the two limits below. Each becomes a
+/// datafile.
 const PARCEL_SECONDS: u64 = 4;
 const PARCEL_BYTES_MIN: u64 = 2 << 20;
 const PARCEL_BYTES_MAX: u64 = 8 << 20;
 /// The limit on the records of a parcel, all of which may be sent in one message.
 const PARCEL_RECORD_BYTES_MAX: usize = 512 << 10;
 /// The number of parcels that may wait behind the one whose calls are being made.
-const PARCELS_AHEAD: usize = 3;
+const PARCELS_AHEAD: usize = STAGING_MAX + 1;
+/// The limit on the sizes of all parcels that are on their way, because their data is in memory.
+const PARCELS_KIB_MAX: u32 = 32 << 10;
 /// More data is pushed before its call, unless it is the rest of the queue and somebody waits for it.
 const UNAWAITED_INLINE_BYTES_MAX: usize = 128 << 10;
 /// The data that may go with the first call of a queue, which must be quick on the slowest link too.
@@ -45,6 +50,12 @@ const CALL_OPERATIONS_MAX: usize = 4096;
 const KEPT_BYTES_MAX: u64 = 1 << 30;
 /// Pause before the queue is sent again after a failure.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
+
+/// Returns the size at which a parcel is full. `rate` is in bytes per second, and 0 until it is measured.
+fn parcel_bytes(rate: u64, earlier_bytes: usize) -> u64 {
+    let carried = (rate * PARCEL_SECONDS).clamp(PARCEL_BYTES_MIN, PARCEL_BYTES_MAX);
+    carried.min(upload_bytes_after(earlier_bytes) as u64)
+}
 
 /// Chooses the length of the calls. A call that takes much longer than the quickest has filled a queue on the way.
 struct CallLength {
@@ -83,7 +94,8 @@ impl From<SharedError> for Interruption {
 }
 
 type Sending = std::result::Result<Infallible, Interruption>;
-type UploadedParcel = JoinHandle<Result<Parcel>>;
+/// A parcel that is being uploaded, and its part of [`PARCELS_KIB_MAX`].
+type UploadedParcel = (JoinHandle<Result<Parcel>>, OwnedSemaphorePermit);
 
 impl SharedMount {
     /// Sends the queue whenever it has operations. Runs until the future is dropped.
@@ -191,21 +203,31 @@ impl SharedMount {
     async fn cut_parcels(self: &Arc<Self>, parcels: mpsc::Sender<UploadedParcel>) -> Sending {
         let behind = &self.write_behind;
         let mut cut = behind.state.lock().done;
+        let memory = Arc::new(Semaphore::new(PARCELS_KIB_MAX as usize));
+        // The data that was cut since the link was last idle.
+        let mut cut_bytes = 0_usize;
         loop {
             let room = parcels
                 .reserve()
                 .await
                 .expect("the calls are made for as long as this runs");
-            let (queue, is_idle, is_awaited, is_announced, bytes_max) = {
+            let bytes_max = {
                 let state = behind.state.lock();
-                let bytes_max =
-                    (state.rate * PARCEL_SECONDS).clamp(PARCEL_BYTES_MIN, PARCEL_BYTES_MAX);
+                if state.done >= cut {
+                    cut_bytes = 0;
+                }
+                parcel_bytes(state.rate, cut_bytes)
+            };
+            let kib = u32::try_from(bytes_max >> 10).expect("a parcel has a few MiB");
+            let held = Arc::clone(&memory).acquire_many_owned(kib).await;
+            let held = held.expect("the semaphore is never closed");
+            let (queue, is_idle, is_awaited, is_announced) = {
+                let state = behind.state.lock();
                 (
                     state.queue.clone().filter(|_| state.end() > cut),
                     state.done >= cut,
                     state.awaited > cut,
                     state.announced > cut,
-                    bytes_max,
                 )
             };
             let Some(queue) = queue else {
@@ -263,16 +285,18 @@ impl SharedMount {
                     continue;
                 }
             };
+            cut_bytes = cut_bytes.saturating_add(parcel.data_bytes);
             let mount = Arc::clone(self);
             // A task of its own, because an upload must not be cancelled.
-            room.send(tokio::spawn(async move {
+            let uploading = tokio::spawn(async move {
                 let (_, link) = mount.linked().await?;
                 parcel
                     .payload
                     .on(&mount, &link, mount.queue_waiter())
                     .await
                     .map(|_| parcel)
-            }));
+            });
+            room.send((uploading, held));
             // The next parcel grows while this one is uploaded, unless the queue is long.
             if !is_full {
                 self.until_queue(|state| Ok((state.sent >= cut).then_some(())))
@@ -290,7 +314,7 @@ impl SharedMount {
         // The moment from which the link has been busy with the next parcel.
         let mut busy_since = None;
         loop {
-            let uploading = parcels
+            let (uploading, _memory) = parcels
                 .recv()
                 .await
                 .expect("parcels are cut for as long as this runs");
