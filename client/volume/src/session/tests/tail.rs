@@ -143,6 +143,30 @@ async fn a_lost_tail_is_discarded_only_on_request_and_followers_notice() {
     );
 }
 
+/// An idle writer asks for the list of backends only twice a minute.
+#[tokio::test(flavor = "multi_thread")]
+async fn the_tail_reaches_a_new_location_as_soon_as_the_policy_asks_for_it() {
+    let (cluster, base) = cluster();
+    let policy = cluster.volume_now().policy;
+    let second_location = cluster.metad().backends.split_off(4);
+    cluster.metad().volume.policy.survive_locations = 0;
+    let session = Session::begin(taker(&cluster, &base, 1)).await.unwrap();
+
+    let new_ids = Vec::from_iter(second_location.iter().map(|backend| backend.id));
+    cluster.metad().backends.extend(second_location);
+    cluster.metad().volume.policy = policy;
+    until("the writer has the new policy", async || {
+        session.context.policy() == policy
+    })
+    .await;
+    write_durably(&session, "file", b"at both locations");
+    let segment = cluster.metad().tail.log.segments.last().cloned().unwrap();
+    assert!(
+        new_ids.iter().any(|id| segment.members.contains(id)),
+        "{segment:?}"
+    );
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn members_that_are_full_gone_or_slow_are_replaced() {
     let (cluster, base) = cluster();
