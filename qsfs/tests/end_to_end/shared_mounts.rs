@@ -309,6 +309,29 @@ fn a_child_process_does_not_hide_a_failed_write() {
     assert_eq!(nix::unistd::close(synced), Ok(()));
 }
 
+/// The short end of a copy fitted into the quota after its middle had been refused. And the kernel turned the only
+/// report of a failure into a short write, so the program never saw an error.
+#[test]
+fn a_copy_beyond_a_quota_fails_and_has_no_hole() {
+    const QUOTA_BYTES: usize = 8 << 20;
+    let Some((cluster, [leader, other])) = start([&[], &[]]) else {
+        return;
+    };
+    make_small_directory(&cluster, &leader, QUOTA_BYTES);
+    // The second write exceeds the buffers, so the failure comes while it runs.
+    for bytes in [(9 << 20) + 100, 300 << 20] {
+        let mut file = open(&other, "small/copy");
+        let written = io::Write::write_all(&mut file, &vec![1; bytes]);
+        assert_eq!(errno(written.and(file.sync_all())), Some(libc::EDQUOT));
+        let stored = fs::read(leader.dir.join("small/copy")).unwrap();
+        assert!(stored.len() <= QUOTA_BYTES && !stored.contains(&0));
+
+        file.set_len(0).unwrap();
+        file.write_all_at(b"fits", 0).unwrap();
+        file.sync_all().unwrap();
+    }
+}
+
 /// The leader refused a write for good if it removed the file just after it had found the quota exceeded. Many writes
 /// that wait make this moment likely.
 #[test]

@@ -147,6 +147,8 @@ pub struct FileHandle {
     pub(super) witness: LockWitness,
     /// The number of failed batches of writes that this handle has reported, or that are older than the handle.
     pub(super) failures_seen: AtomicU64,
+    /// The number of failed batches when a write through this handle was last refused because of them.
+    pub(super) failures_at_refusal: AtomicU64,
     /// Whether a program has written through this handle.
     pub(super) has_written: AtomicBool,
     /// Tells the handles of one file apart.
@@ -196,6 +198,7 @@ impl SavedHandle {
             },
             file,
             failures_seen: self.failures_seen.into(),
+            failures_at_refusal: AtomicU64::default(),
             has_written: self.has_written.into(),
             number: self.number,
             opener: self.opener,
@@ -243,6 +246,7 @@ impl SharedMount {
             file: Arc::clone(file),
             witness: file.witness(),
             failures_seen: failures.into(),
+            failures_at_refusal: AtomicU64::default(),
             has_written: AtomicBool::default(),
             number: file.last_handle.fetch_add(1, Ordering::Relaxed),
             opener: calling_thread(),

@@ -53,6 +53,8 @@ pub(super) struct WriteBuffer {
     sealed: VecDeque<Arc<SealedBatch>>,
     /// The number of the oldest batches in `sealed` that were discarded, and that reads must not show.
     discarded: usize,
+    /// The number of the oldest batches in `sealed` that were discarded because a batch before them has failed.
+    abandoned: usize,
     /// The number of batches that were sealed.
     pub(super) batches: u64,
     /// The bytes of these batches.
@@ -211,15 +213,29 @@ impl WriteBuffer {
         Some(batch)
     }
 
-    /// Drops the oldest sealed batch, which is settled or has failed with this errno.
-    pub(super) fn finish(&mut self, errno: Option<i32>) {
+    /// Drops the oldest sealed batch, which is settled or has failed with this errno. Returns the errno if that is a
+    /// new failure. The writes behind it are then abandoned, because the file would look complete with a hole in it.
+    pub(super) fn finish(&mut self, errno: Option<i32>) -> Option<i32> {
+        let errno = errno.filter(|_| self.abandoned == 0);
+        let was_discarded = self.discarded > 0;
         self.sealed.pop_front();
         self.discarded = self.discarded.saturating_sub(1);
+        self.abandoned = self.abandoned.saturating_sub(1);
         if let Some(errno) = errno {
             self.failures += 1;
             self.errno = errno;
+            if !was_discarded {
+                self.discard();
+                self.abandoned = self.discarded;
+            }
         }
         self.forget_end_if_empty();
+        errno
+    }
+
+    /// Whether the batch that was sealed after `earlier` others must not be sent any more.
+    pub(super) fn is_abandoned(&self, earlier: u64) -> bool {
+        earlier < self.batches - (self.sealed.len() - self.abandoned) as u64
     }
 
     /// Returns the last failure, if there have been more than `seen`.
@@ -349,6 +365,44 @@ mod tests {
         assert_eq!(read(&buffer), b"ax");
         buffer.finish(Some(libc::EIO));
         assert_eq!(read(&buffer), b"ax");
+    }
+
+    #[test]
+    fn a_failure_takes_the_batches_behind_it_along_and_counts_once() {
+        let room = Arc::new(Semaphore::new(5));
+        let append = |buffer: &mut WriteBuffer| {
+            buffer.add(BufferedWrite {
+                written_at: Time::now(),
+                range: WriteRange {
+                    offset: None,
+                    bytes: 1,
+                },
+                data: b"x",
+                clear_privileges: false,
+                size: 0,
+                thread: None,
+                room: Arc::clone(&room).try_acquire_owned().expect("it fits"),
+            });
+        };
+        let mut buffer = WriteBuffer::default();
+        for _ in 0..3 {
+            append(&mut buffer);
+            buffer.seal();
+        }
+        append(&mut buffer);
+        assert!(!buffer.is_abandoned(0));
+        assert_eq!(buffer.finish(Some(libc::EDQUOT)), Some(libc::EDQUOT));
+        assert!(buffer.summary().is_none());
+
+        append(&mut buffer);
+        buffer.seal();
+        let abandoned = [1, 2, 3].map(|earlier| buffer.is_abandoned(earlier));
+        assert_eq!(abandoned, [true, true, false]);
+        for errno in [Some(libc::EDQUOT), None] {
+            assert_eq!(buffer.finish(errno), None);
+        }
+        assert_eq!((buffer.failures, buffer.is_abandoned(3)), (1, false));
+        assert_eq!(buffer.summary().map(|summary| summary.bytes), Some(1));
     }
 
     #[test]

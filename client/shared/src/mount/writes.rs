@@ -93,9 +93,10 @@ impl SharedMount {
         mode: WriteMode,
         data: &[u8],
     ) -> Result<()> {
-        self.check_failures(handle)?;
+        self.check_failures_before_write(handle)?;
+        let seen = handle.failures_seen.load(Ordering::Acquire);
         let had_privileges = self
-            .buffer_write(handle, mode, data, calling_thread())
+            .buffer_write((handle, seen), mode, data, calling_thread())
             .await?;
         // The file must not keep its privileges while it shows the new contents.
         match mode.is_synchronous || (mode.clear_privileges && had_privileges) {
@@ -116,7 +117,10 @@ impl SharedMount {
         let file = &handle.file;
         let before = file.buffer.lock().failures;
         // The kernel writes pages back in a thread of its own.
-        if let Err(error) = self.buffer_write(handle, mode, data, handle.opener).await {
+        if let Err(error) = self
+            .buffer_write((handle, before), mode, data, handle.opener)
+            .await
+        {
             self.failed_files.lock().add(file, error.errno());
             return Err(error);
         }
@@ -132,10 +136,11 @@ impl SharedMount {
         file.buffer.lock().failure_since(before)
     }
 
-    /// Adds a write of this thread to the buffer. Returns whether the file is set-user-id or set-group-id.
+    /// Adds a write of this thread to the buffer, unless more than `failures` batches have failed by then. Returns
+    /// whether the file is set-user-id or set-group-id.
     async fn buffer_write(
         self: &Arc<Self>,
-        handle: &FileHandle,
+        (handle, failures): (&FileHandle, u64),
         mode: WriteMode,
         data: &[u8],
         thread: Option<u32>,
@@ -169,6 +174,7 @@ impl SharedMount {
             // The locks are lost under the lock of the buffer, so no write slips in afterwards.
             handle.witness.check()?;
             self.check_program(thread)?;
+            buffer.failure_since(failures)?;
             handle.has_written.store(true, Ordering::Release);
             let range = WriteRange {
                 offset: mode.offset,
@@ -271,8 +277,7 @@ impl SharedMount {
             file.until_finished(earlier).await;
             {
                 let mut buffer = file.buffer.lock();
-                buffer.finish(errno);
-                if let Some(errno) = errno {
+                if let Some(errno) = buffer.finish(errno) {
                     mount.failed_files.lock().add(&file, errno);
                 }
             }
@@ -308,8 +313,12 @@ impl SharedMount {
             batch,
             payload,
         };
+        let is_abandoned = || file.buffer.lock().is_abandoned(earlier);
         file.until_finished(earlier.saturating_sub(BATCHES_AHEAD_MAX))
             .await;
+        if is_abandoned() {
+            return Ok(());
+        }
         let (_, link) = self.linked().await?;
         let waiter = call.waiter();
         let inline_bytes = match call.payload.on(self, &link, waiter).await? {
@@ -317,6 +326,9 @@ impl SharedMount {
             _ => 0,
         };
         file.until_finished(earlier).await;
+        if is_abandoned() {
+            return Ok(());
+        }
         self.call_with_contents(&link, call, inline_bytes, Some(witness))
             .await
             .map(drop)
@@ -399,6 +411,20 @@ impl SharedMount {
         // As on Linux, a failure of which nobody was told is reported to a handle that is younger than the failure.
         let errno = self.failed_files.lock().take(handle.ino());
         errno.map_or(Ok(()), |errno| Err(SharedError::Refused(errno)))
+    }
+
+    /// As [`Self::check_failures`], but the first refusal does not count as a report. The kernel sends a long write in
+    /// parts, and if a later part is refused, the program only learns that fewer bytes were written.
+    fn check_failures_before_write(&self, handle: &FileHandle) -> Result<()> {
+        {
+            let buffer = handle.file.buffer.lock();
+            let at_refusal = &handle.failures_at_refusal;
+            if at_refusal.swap(buffer.failures, Ordering::AcqRel) < buffer.failures {
+                handle.witness.check()?;
+                buffer.failure_since(handle.failures_seen.load(Ordering::Acquire))?;
+            }
+        }
+        self.check_failures(handle)
     }
 
     /// Reports failed writes once for each handle, as Linux does, and lost locks every time.
