@@ -26,6 +26,9 @@ use tokio_util::task::TaskTracker;
 pub const CONNECTIONS_MAX: usize = 1024;
 /// The limit on the buffer of a connection in each direction.
 const BUFFER_BYTES: usize = 64 << 10;
+/// Limit on the bytes that the kernel takes before it can send them. It would take several MiB, which look like a
+/// sequential reader and start the read-ahead, although the client has stopped after the first MiB.
+const UNSENT_BYTES_MAX: u32 = 256 << 10;
 /// The time for a TLS handshake, and for the head of the next request.
 const HEAD_WAIT_MAX: Duration = Duration::from_secs(60);
 /// For how long the rest of a refused upload is read, so that its client gets the error instead of a reset.
@@ -171,7 +174,9 @@ impl HttpServer {
 
     async fn serve(&self, stream: TcpStream, connection: &Arc<Connection>) -> Result<(), StdError> {
         stream.set_nodelay(true)?;
-        socket2::SockRef::from(&stream).set_tcp_user_timeout(Some(SILENCE_MAX))?;
+        let socket = socket2::SockRef::from(&stream);
+        socket.set_tcp_user_timeout(Some(SILENCE_MAX))?;
+        socket.set_tcp_notsent_lowat(UNSENT_BYTES_MAX)?;
         let mut stream: Box<dyn ByteStream> = match &self.certificate {
             Some(certificate) => {
                 Box::new(timeout(HEAD_WAIT_MAX, certificate.acceptor().accept(stream)).await??)
