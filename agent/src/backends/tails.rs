@@ -6,84 +6,33 @@
 //! SSD/qsfs-tails/NAMESPACE/     segments of this backend
 //! ```
 //!
-//! New segments go to the SSD, or to the backend's disk while the SSD is missing, full or fails. A segment is never
-//! copied. If it is in the wrong place, it accepts no more entries, so its writer begins a new one.
+//! New segments go to the SSD, or to the backend's disk while the SSD is missing, full, fails or hangs. A segment is
+//! never copied. If it is in the wrong place, it accepts no more entries, so its writer begins a new one.
 //!
 //! Invariants: a place is listed on the backend's disk before it gets a segment; a segment is answered for from one
 //! place only, so a lost place looks like a lost copy, never like a shorter one; `qsfs-tails` is not created here, so
 //! nothing lands on the bare mount point of a missing SSD.
 
+mod place;
 #[cfg(test)]
 mod tests;
 
 use crate::backends::hosted::TAILS_DIR;
 use crate::backends::notes::beside_marker;
-use parking_lot::{Mutex, RwLock};
+use parking_lot::RwLock;
+use place::{SegmentKey, TailPlace};
 use qsfs_disk::atomic_file::{self, FileMode};
-use qsfs_disk::media::DiskMedia;
-use qsfs_proto::api::SegmentId;
 use qsfs_tail::internal::{ELSEWHERE_FILE, encode_elsewhere, read_elsewhere};
 use qsfs_tail::protocol::{ReplicaAction, ReplicaAnswer, ReplicaError, ReplicaRequest};
-use qsfs_tail::replica::{ReplicaLimits, ReplicaStore};
+use qsfs_tail::replica::ReplicaStore;
 use qsfs_zstor::id::VolumeId;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// Time for which the SSD is not tried after a failure. Each change of place costs the writer a segment and a push.
 const RETRY_AFTER: Duration = Duration::from_secs(600);
-
-type SegmentKey = (VolumeId, SegmentId);
-
-/// A directory with segments. It is opened when it is first found.
-struct TailPlace {
-    dir: PathBuf,
-    store: OnceLock<ReplicaStore>,
-    opening: Mutex<()>,
-}
-
-impl TailPlace {
-    fn new(dir: PathBuf) -> Arc<Self> {
-        Arc::new(Self {
-            dir,
-            store: OnceLock::new(),
-            opening: Mutex::default(),
-        })
-    }
-
-    fn open(&self) -> Result<&ReplicaStore, ReplicaError> {
-        let _opening = self.opening.lock();
-        if let Some(store) = self.store.get() {
-            return Ok(store);
-        }
-        if !self.dir.parent().is_some_and(Path::is_dir) {
-            return Err(ReplicaError::failed("the directory is missing"));
-        }
-        let store = ReplicaStore::open(
-            Arc::new(DiskMedia),
-            self.dir.clone(),
-            ReplicaLimits::default(),
-        )?;
-        Ok(self.store.get_or_init(|| store))
-    }
-
-    fn segments(&self) -> Vec<SegmentKey> {
-        self.open().map(ReplicaStore::segments).unwrap_or_default()
-    }
-
-    fn probe(&self) -> Result<ReplicaAnswer, ReplicaError> {
-        let request = ReplicaRequest {
-            segment: SegmentId::default(),
-            action: ReplicaAction::Probe,
-        };
-        self.open()?.handle(VolumeId::from_bytes([0; 16]), request)
-    }
-
-    fn remove(&self, key: SegmentKey) -> io::Result<()> {
-        self.store.get().map_or(Ok(()), |store| store.remove(key))
-    }
-}
 
 #[derive(Default)]
 struct OtherPlaces {
@@ -105,14 +54,13 @@ pub(crate) struct BackendTails {
 impl BackendTails {
     /// Opens the tails on the disk of a backend, and notes the other places that the disk lists.
     pub(crate) fn open(backend_dir: &Path) -> Result<Self, ReplicaError> {
-        let own = TailPlace::new(backend_dir.join(TAILS_DIR));
-        own.open()?;
+        let own = TailPlace::own(backend_dir.join(TAILS_DIR))?;
         let listed = read_elsewhere(&own.dir).map_err(ReplicaError::failed)?;
         Ok(Self {
             backend_dir: backend_dir.to_owned(),
             own,
             others: RwLock::new(OtherPlaces {
-                listed: listed.into_iter().map(TailPlace::new).collect(),
+                listed: listed.into_iter().map(TailPlace::elsewhere).collect(),
                 ..OtherPlaces::default()
             }),
         })
@@ -128,14 +76,14 @@ impl BackendTails {
         let is_needed = |place: &Arc<TailPlace>| {
             let is_chosen = Some(&place.dir) == wanted.as_ref()
                 || former.as_ref().is_some_and(|it| it.dir == place.dir);
-            place.dir.is_dir() && (is_chosen || !place.segments().is_empty())
+            place.may_exist() && (is_chosen || place.may_have_segments())
         };
         listed.retain(is_needed);
         if let Some(dir) = wanted
             .as_ref()
             .filter(|dir| listed.iter().all(|place| place.dir != **dir))
         {
-            listed.push(TailPlace::new(dir.clone()));
+            listed.push(TailPlace::elsewhere(dir.clone()));
         }
         let written = self.write_list(&listed);
         let wanted = listed
@@ -173,6 +121,12 @@ impl BackendTails {
 
     /// Says why new segments go to the backend's disk although they should not. It does not block.
     pub(crate) fn warning(&self) -> Option<String> {
+        let wanted = self.others.read().wanted.clone();
+        if let Some(place) = wanted
+            && let Err(error) = place.check_not_hanging()
+        {
+            self.note_failure(&place, &error);
+        }
         Some(self.others.read().failure.as_ref()?.1.clone())
     }
 
@@ -185,7 +139,8 @@ impl BackendTails {
         };
         let warning = format!(
             "tails cannot be kept in {}: {reason}. They go to the data disks, which therefore cannot sleep. Mount that \
-             disk or make room on it, or choose another with `qsfs agent set --tails DIR --apply`",
+             disk or make room on it before a takeover, which may need the tails there. Or choose another with `qsfs \
+             agent set --tails DIR --apply`",
             place.dir.parent().unwrap_or(&place.dir).display()
         );
         let former = self
@@ -223,7 +178,7 @@ impl BackendTails {
 
     fn place_of(&self, key: SegmentKey) -> Result<Option<Arc<TailPlace>>, ReplicaError> {
         let mut places = self.places();
-        places.retain(|place| place.segments().contains(&key));
+        places.retain(|place| place.has(key));
         match places.len() {
             0 | 1 => Ok(places.pop()),
             _ => Err(ReplicaError::failed(
@@ -246,7 +201,7 @@ impl BackendTails {
             (ReplicaAction::Append(..), Some(place)) if place.dir != best().dir => Err(
                 ReplicaError::failed("it keeps new tails in another directory"),
             ),
-            (_, Some(place)) => place.open()?.handle(volume, request),
+            (_, Some(place)) => place.handle(volume, request),
         }
     }
 
@@ -256,7 +211,7 @@ impl BackendTails {
         request: ReplicaRequest,
     ) -> Result<ReplicaAnswer, ReplicaError> {
         if let Some(place) = self.usable_place() {
-            match place.open()?.handle(volume, request.clone()) {
+            match place.handle(volume, request.clone()) {
                 Ok(answer) => {
                     self.others.write().failure = None;
                     return Ok(answer);
@@ -268,7 +223,7 @@ impl BackendTails {
                 }
             }
         }
-        self.own.open()?.handle(volume, request)
+        self.own.handle(volume, request)
     }
 
     /// The bytes of the segments of one volume. It does not block.
@@ -288,7 +243,7 @@ impl BackendTails {
     /// Deletes a segment that metad does not list.
     pub(crate) fn remove(&self, key: SegmentKey) -> io::Result<()> {
         let mut places = self.places();
-        places.retain(|place| place.segments().contains(&key));
+        places.retain(|place| place.has(key));
         places.iter().try_for_each(|place| place.remove(key))
     }
 }

@@ -3,6 +3,7 @@
 use super::*;
 use crate::backends::hosted::MARKER_FILE;
 use bytes::Bytes;
+use qsfs_proto::api::SegmentId;
 use qsfs_tail::internal::StoredTailFile;
 use qsfs_zstor::id::Epoch;
 use std::fs;
