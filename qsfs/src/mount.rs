@@ -36,6 +36,7 @@ use qsfs_volume::VolumeOptions;
 use qsfs_volume::control::{Client, LimitsChange, requests};
 use qsfs_volume::error::MountError;
 use qsfs_volume::store::layout::StateDir;
+use qsfs_volume::tail::TAIL_DISCARDED;
 use qsfs_zstor::id::LocationName;
 use retained::SourceMount;
 use std::fs::File;
@@ -545,7 +546,11 @@ fn repeat_notices(log_path: &Path, start: u64) {
     };
     if log.seek(SeekFrom::Start(start)).is_ok() {
         let lines = BufReader::new(log).lines().map_while(Result::ok);
-        for line in lines.filter(|line| line.starts_with("qsfs: ")) {
+        let notice = |line: String| match line.contains(TAIL_DISCARDED) {
+            true => Some(format!("qsfs: {TAIL_DISCARDED}")),
+            false => line.starts_with("qsfs: ").then_some(line),
+        };
+        for line in lines.filter_map(notice) {
             // Standard error may be closed; the volume is mounted anyway.
             let _ = writeln!(std::io::stderr(), "{line}");
         }

@@ -17,6 +17,11 @@ mod source;
 
 use qsfs_proto::api::FsyncMode;
 
+/// The warning in the log of a mount that has taken over without a part of the tail.
+#[doc(hidden)]
+pub const TAIL_DISCARDED: &str = "a part of the tail was unreadable, so the volume may lack the last changes of the \
+    former writer. If that machine still has its state directory, `qsfs cache export` there gets them back";
+
 /// The options of a mount for tail and failover.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct TailOptions {

@@ -25,17 +25,17 @@ struct Frozen<'a>(&'a LoopDisk);
 impl LoopDisk {
     /// Moves a directory, which need not exist, to a new disk that is mounted in its place.
     fn under(dir: &Path) -> Self {
-        Self::with_options(dir, "")
+        Self::with_options(dir, "1G", "")
     }
 
-    /// The same with options for `mkfs.ext4`.
-    fn with_options(dir: &Path, options: &str) -> Self {
+    /// The same with a size, and options for `mkfs.ext4`.
+    fn with_options(dir: &Path, size: &str, options: &str) -> Self {
         fs::create_dir_all(dir).unwrap();
         let name = dir.file_name().unwrap().to_string_lossy();
         shell(
             dir.parent().unwrap(),
             &format!(
-                "truncate -s 1G {name}.disk; mkfs.ext4 -q -m 0 {options} -d {name} {name}.disk
+                "truncate -s {size} {name}.disk; mkfs.ext4 -q -m 0 {options} -d {name} {name}.disk
                  mount -o loop {name}.disk {name}; rm {name}.disk; rmdir {name}/lost+found; chmod 700 {name}"
             ),
         );
@@ -210,6 +210,69 @@ fn the_cluster_goes_on_without_a_leader_and_an_agent_whose_disks_hang() {
         .wait_status("all metadata nodes", |status| status.quorum.healthy == 3);
 }
 
+/// Tails stayed on an SSD that hung, and an agent that started meanwhile kept its healthy backends down.
+#[test]
+fn tails_leave_an_ssd_that_hangs() {
+    let Some(cluster) = start() else { return };
+    let ssd = LoopDisk::with_options(&cluster.scratch("ssd"), "2G", "");
+    let agents = ["agent-loc1-1", "agent-loc2-1", "agent-loc3-1"];
+    for agent in agents {
+        let line = format!("agent set --data ~/dev/{agent}/data --tails ~/ssd --apply");
+        cluster.run(&line).ok();
+    }
+    let writer = ClientMachine::mount(&cluster, 1, &["--takeover", "--fsync", "remote"]);
+    write_durably(&writer.dir, "before").unwrap();
+    assert_ne!(shell(&ssd.0, "find . -type f"), "");
+
+    let frozen = ssd.freeze();
+    shell(cluster.data(), "touch ../frozen");
+    write_durably(&writer.dir, "during").unwrap();
+    wait_for("the warning", || {
+        let doctor = cluster.run("doctor").stdout;
+        holds(doctor.contains("the disk does not answer"), doctor)
+    });
+    wait_for("a tail on the data disks", || {
+        write_durably(&writer.dir, "later").unwrap();
+        let files = "find agent-*/data/backend-*/tails -mindepth 2 -type f -newer ../frozen";
+        holds(!shell(cluster.data(), files).is_empty(), "there is none")
+    });
+    drop(frozen);
+
+    cluster.kill(&agents);
+    let _frozen = ssd.freeze();
+    cluster.start_again(&agents);
+    wait_for("a push", || {
+        let output = cluster.qsfs(&["sync", &writer.dir.to_string_lossy()]);
+        holds(output.code == 0, output.stderr)
+    });
+    write_durably(&writer.dir, "after the start").unwrap();
+}
+
+/// The warning was only in the log of the mount.
+#[test]
+fn a_takeover_says_that_it_has_found_no_tail() {
+    let Some(cluster) = start() else { return };
+    cluster.sync();
+    write_durably(cluster.mount(), "file").unwrap();
+    wait_for("the tail", || {
+        let tail = cluster.volume()?.tail;
+        holds(
+            tail.is_some_and(|tail| tail.stored_bytes > 0),
+            "it is empty",
+        )
+    });
+    let agents = ["agent-loc1-1", "agent-loc2-1", "agent-loc3-1"];
+    cluster.kill(&["mount"]);
+    cluster.kill(&agents);
+    shell(cluster.data(), "rm -r agent-*/data/backend-*/tails/*");
+    cluster.start_again(&agents);
+    cluster.scratch("next");
+    let line = "mount dev ~/next --kit ~/dev/volume.kit --state-dir ~/next-state --takeover";
+    let stderr = cluster.run(line).ok().stderr;
+    cluster.run("umount ~/next").ok();
+    assert!(stderr.contains("may lack the last changes"), "{stderr}");
+}
+
 /// Every segment of the Raft log lost its first entry on such a disk, as soon as the kernel's cache had dropped it.
 #[test]
 fn a_preallocated_file_keeps_its_first_frame_on_ext4_with_inline_data() {
@@ -217,7 +280,7 @@ fn a_preallocated_file_keeps_its_first_frame_on_ext4_with_inline_data() {
         return;
     }
     let base = tempfile::tempdir().unwrap();
-    let disk = LoopDisk::with_options(&base.path().join("disk"), "-O inline_data");
+    let disk = LoopDisk::with_options(&base.path().join("disk"), "1G", "-O inline_data");
     let media: Arc<dyn Media> = Arc::new(DiskMedia);
     let header = DatafileHeader {
         purpose: *b"TEST",

@@ -310,6 +310,9 @@ impl Session {
             .take_over(view, (self.terms.client, epoch), may_discard)
             .await?;
         let is_whole = log.segments.len() == view.tail.log.segments.len();
+        if !is_whole && !has_whole_tail {
+            tracing::warn!("{}", crate::tail::TAIL_DISCARDED);
+        }
         let since = view.tail.log.epoch.max(self.rollbacks.last_break());
         self.role_state().tail_intact_since = is_whole.then_some(since);
         let inventory = Inventory {
