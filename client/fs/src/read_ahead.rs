@@ -14,6 +14,8 @@ pub const READ_AHEAD_BYTES_MAX: u64 = 72 << 20;
 /// Distance from the last read within which a read counts as sequential. The kernel's own read-ahead sends several
 /// requests at once, in any order.
 pub const NEAR_BYTES: u64 = 8 << 20;
+/// The same distance until read-ahead has begun. It keeps a few seeks from adding up to a sequence.
+const UNPROVEN_NEAR_BYTES: u64 = 3 << 20;
 /// The kernel's own read-ahead, for each open file. More would read cached files a little faster, but a program that
 /// wants one MiB would then fetch four or more.
 #[doc(hidden)]
@@ -31,6 +33,8 @@ const STEP_BYTES_MAX: u64 = 2 << 20;
 /// Tracks those reads of an open file that needed data from the backends, in order to detect sequential reading.
 #[derive(Debug, Default)]
 pub struct SequentialReads {
+    /// Start of the first read.
+    read_start: u64,
     /// End of the furthest read.
     read_end: u64,
     /// Bytes that were read in sequence.
@@ -47,13 +51,17 @@ impl SequentialReads {
         read: Range<u64>,
         now: Instant,
     ) -> Option<(Arc<ReaderPosition>, Range<u64>)> {
-        if read.start > self.read_end.saturating_add(NEAR_BYTES)
-            || read.end.saturating_add(NEAR_BYTES) < self.read_end
-        {
-            *self = Self::default();
+        if !self.continues_with(&read) {
+            *self = Self {
+                read_start: read.start,
+                ..Self::default()
+            };
         }
+        self.read_start = self.read_start.min(read.start);
         self.read_end = self.read_end.max(read.end);
-        self.read_bytes += read.end - read.start;
+        // Bytes that are read again prove nothing.
+        let covered_bytes = self.read_end - self.read_start;
+        self.read_bytes = covered_bytes.min(self.read_bytes + (read.end - read.start));
         // A single read does not show that the file is read sequentially, however large it is.
         let Some(position) = &self.position else {
             self.position = Some(Arc::new(ReaderPosition::new(read.start, now)));
@@ -69,6 +77,28 @@ impl SequentialReads {
         }
         self.ahead_end = ahead.end;
         Some((Arc::clone(position), ahead))
+    }
+
+    /// Records a read of local data, so that a cached part of the file does not look like a seek.
+    pub(crate) fn note_local(&mut self, read: &Range<u64>) {
+        if self.continues_with(read) {
+            self.read_end = self.read_end.max(read.end);
+        }
+    }
+
+    /// Whether read-ahead has begun.
+    pub(crate) const fn is_proven(&self) -> bool {
+        self.ahead_end > 0
+    }
+
+    fn continues_with(&self, read: &Range<u64>) -> bool {
+        let near_bytes = match self.is_proven() {
+            true => NEAR_BYTES,
+            false => UNPROVEN_NEAR_BYTES,
+        };
+        self.position.is_some()
+            && read.start <= self.read_end.saturating_add(near_bytes)
+            && read.end.saturating_add(near_bytes) >= self.read_end
     }
 }
 
@@ -91,6 +121,27 @@ mod tests {
             }
         }
         assert!(requested > Some(1_000 * READ + READ_AHEAD_BYTES_MAX - 2 * STEP_BYTES_MAX));
+    }
+
+    /// Whether anything is read ahead for reads of these MiB of a file. Those in `local` need no fetch.
+    fn reads_ahead(mibs: impl IntoIterator<Item = u64>, local: Range<u64>) -> bool {
+        let mut reads = SequentialReads::default();
+        mibs.into_iter().any(|mib| {
+            let read = mib << 20..(mib + 1) << 20;
+            if local.contains(&mib) {
+                reads.note_local(&read);
+                return false;
+            }
+            reads.note(read, Instant::now()).is_some()
+        })
+    }
+
+    #[test]
+    fn neither_seeks_nor_repeated_scans_add_up_to_a_sequence() {
+        assert!(!reads_ahead([1, 2, 8, 9, 15, 16, 22, 23], 0..0));
+        assert!(!reads_ahead([0, 1].repeat(10), 0..0));
+        assert!(reads_ahead([41, 40, 42], 0..0));
+        assert!(reads_ahead(0..23, 2..22));
     }
 
     #[test]

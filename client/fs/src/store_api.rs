@@ -190,6 +190,18 @@ pub trait Store: Send + Sync + 'static {
         bytes: u32,
     ) -> BoxFuture<'static, Result<Bytes, StoreError>>;
 
+    /// Like [`Store::fetch`], for a program that may want no more than a sample of a file. The store should not fetch
+    /// the neighbouring bytes too.
+    #[doc(hidden)]
+    fn fetch_sample(
+        &self,
+        datafile: DatafileId,
+        offset: u64,
+        bytes: u32,
+    ) -> BoxFuture<'static, Result<Bytes, StoreError>> {
+        self.fetch(datafile, offset, bytes)
+    }
+
     /// Newest known space of the volume. Never waits for the network.
     fn capacity(&self) -> Capacity;
 

@@ -6,8 +6,8 @@
 //!                                                                          its row, by the speed of their backends
 //! ```
 //!
-//! A small read at a random place fetches single chunks, as parts of pieces. All other reads fetch groups of chunks, as
-//! whole pieces.
+//! A small read at a random place, and a sample of a large file, fetch single chunks, as parts of pieces. All other
+//! reads fetch groups of chunks, as whole pieces.
 //!
 //! The cipher authenticates every chunk, so the hashes of pieces are checked only after a chunk has failed.
 //!
@@ -53,6 +53,7 @@ use qsfs_zstor::id::{BackendId, DatafileId, Stream, VolumeId};
 use qsfs_zstor::key::VolumeKey;
 use qsfs_zstor::record::EncodingRecord;
 use range::Transfer;
+pub(crate) use small_reads::Breadth;
 use std::collections::HashMap;
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, OnceLock};
@@ -282,9 +283,36 @@ impl Fetcher {
         offset: u64,
         bytes: u32,
     ) -> Result<Bytes, StoreError> {
+        self.read_with((class, Breadth::Groups), id, offset, bytes)
+            .await
+    }
+
+    /// Like [`Fetcher::read`], and counts the bytes as used in the read cache.
+    pub(crate) async fn read_for_program(
+        self: Arc<Self>,
+        breadth: Breadth,
+        id: DatafileId,
+        offset: u64,
+        bytes: u32,
+    ) -> Result<Bytes, StoreError> {
+        let read = self.read_with((Class::Read, breadth), id, offset, bytes);
+        let fetched = read.await?;
+        if let Some(read_cache) = self.read_cache() {
+            read_cache.note_read(id, offset..offset + u64::from(bytes));
+        }
+        Ok(fetched)
+    }
+
+    async fn read_with(
+        self: &Arc<Self>,
+        manner: (Class, Breadth),
+        id: DatafileId,
+        offset: u64,
+        bytes: u32,
+    ) -> Result<Bytes, StoreError> {
         self.check_reach(id, offset..offset.saturating_add(u64::from(bytes)))
             .await?;
-        let read = self.read_chunks(class, id, offset, bytes);
+        let read = self.read_chunks(manner, id, offset, bytes);
         let outcome = self.while_bytes_arrive(read).await;
         outcome.map_err(|error| error.of_datafile(id))
     }
@@ -310,7 +338,7 @@ impl Fetcher {
 
     async fn read_chunks(
         self: &Arc<Self>,
-        class: Class,
+        (class, breadth): (Class, Breadth),
         id: DatafileId,
         offset: u64,
         bytes: u32,
@@ -322,7 +350,7 @@ impl Fetcher {
             return Err(FetchError::PastEnd(plain_bytes));
         }
         let wanted = self
-            .small_read(class, &object, offset..end)
+            .small_read((class, breadth), &object, offset..end)
             .unwrap_or_else(|| {
                 let groups = object.groups_covering(offset..end);
                 self.read_ahead(class, &object, groups.clone());

@@ -3,7 +3,7 @@
 use crate::backends::Backends;
 use crate::cache::Cache;
 use crate::cache::read_cache::ReadCache;
-use crate::fetch::Fetcher;
+use crate::fetch::{Breadth, Fetcher};
 use crate::push::committed_data::{CommittedData, DatafileSize};
 use crate::space_check::{SpaceCheck, SpaceClaim, VolumeSpace, reserve_bytes, scale};
 use crate::store::LocalStore;
@@ -408,13 +408,17 @@ impl Store for VolumeStore {
         bytes: u32,
     ) -> BoxFuture<'static, Result<Bytes, StoreError>> {
         let fetcher = Arc::clone(&self.fetcher);
-        Box::pin(async move {
-            let fetched = fetcher.read(datafile, offset, bytes).await?;
-            if let Some(read_cache) = fetcher.read_cache() {
-                read_cache.note_read(datafile, offset..offset + u64::from(bytes));
-            }
-            Ok(fetched)
-        })
+        Box::pin(fetcher.read_for_program(Breadth::Groups, datafile, offset, bytes))
+    }
+
+    fn fetch_sample(
+        &self,
+        datafile: DatafileId,
+        offset: u64,
+        bytes: u32,
+    ) -> BoxFuture<'static, Result<Bytes, StoreError>> {
+        let fetcher = Arc::clone(&self.fetcher);
+        Box::pin(fetcher.read_for_program(Breadth::Chunks, datafile, offset, bytes))
     }
 
     fn capacity(&self) -> Capacity {

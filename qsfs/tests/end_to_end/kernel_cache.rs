@@ -51,7 +51,7 @@ fn requests(mount: &ClientMachine) -> BTreeMap<String, u32> {
 #[test]
 fn a_scan_of_the_first_mib_of_each_film_fetches_at_most_three_times_as_much() {
     const FILMS: u64 = 8;
-    const READS: u64 = 36;
+    const READS: u64 = 32;
     let Some(cluster) = start() else { return };
     let mount = ClientMachine::mount(&cluster, 1, &[]);
     // With this size, the films begin at all kinds of places within pieces.

@@ -3,12 +3,14 @@
 use super::snapshots::MARKER_CONTENT;
 use super::{Caller, FileSystem, FsError};
 use crate::namespace::{Action, DatedInode, FILE_BYTES_MAX, FileExtent, Ino};
+use crate::read_ahead::KERNEL_READ_AHEAD_BYTES;
 use crate::read_ahead::tree::FileRead;
-use crate::store_api::StoreError;
+use crate::store_api::{Store, StoreError};
 use bytes::Bytes;
 use futures::future::{BoxFuture, FutureExt, try_join_all};
 use nix::unistd::{SysconfVar, sysconf};
 use qsfs_zstor::id::DatafileId;
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -16,6 +18,11 @@ use std::time::{Duration, Instant};
 const READ_AHEAD_EXTENTS_MAX: usize = 4096;
 /// Maximum size of a single fetch. Longer ranges are split into parts that are fetched in parallel.
 const FETCH_BYTES_MAX: u32 = 1 << 20;
+/// A smaller file is likely to be read whole, so it is never sampled.
+const SAMPLED_FILE_BYTES_MIN: u64 = 8 << 20;
+/// The lengths of the kernel's read-ahead that may be samples. Smaller reads would need too many round trips until they
+/// prove to be sequential.
+const SAMPLE_BYTES: RangeInclusive<u64> = 128 << 10..=KERNEL_READ_AHEAD_BYTES;
 /// Maximum time that a read waits to learn the new location of data that compaction has moved.
 const MOVE_WAIT_MAX: Duration = Duration::from_secs(10);
 /// Time between two attempts to read moved data.
@@ -222,7 +229,9 @@ impl FileSystem {
         let missing_bytes = missing.iter().map(|part| u64::from(part.bytes)).sum();
         self.store
             .count_read(bytes as u64 - missing_bytes, missing_bytes);
-        if !missing.is_empty() {
+        if missing.is_empty() {
+            self.open_files.note_local_read(ino, &(offset..end));
+        } else {
             self.read_ahead(ino, offset, end, size)?;
         }
         if bytes > 0 {
@@ -336,10 +345,10 @@ impl FileSystem {
         }
     }
 
-    /// Like [`Self::complete_read`], but the bytes of [`ContentsRead::as_one_fetch`] are not copied, and the buffer may
-    /// be empty for them.
+    /// Like [`Self::complete_read`], for a request of the kernel. The bytes of [`ContentsRead::as_one_fetch`] are not
+    /// copied, and the buffer may be empty for them.
     #[doc(hidden)]
-    pub async fn complete_read_without_copy(
+    pub async fn complete_kernel_read(
         self: Arc<Self>,
         ino: Ino,
         offset: u64,
@@ -347,7 +356,15 @@ impl FileSystem {
         read: ContentsRead,
     ) -> Result<Bytes, FsError> {
         if let Some(part) = read.as_one_fetch() {
-            match (self.store.fetch(part.datafile, part.offset, part.bytes)).await {
+            // The kernel reads ahead by itself, so more would only be wasted on a program that scans a library.
+            let is_sample = SAMPLE_BYTES.contains(&part.bytes.into())
+                && !self.open_files.is_read_ahead(ino)
+                && (self.getattr(ino)).is_ok_and(|file| file.size >= SAMPLED_FILE_BYTES_MIN);
+            let fetch = match is_sample {
+                true => Store::fetch_sample,
+                false => Store::fetch,
+            };
+            match fetch(&*self.store, part.datafile, part.offset, part.bytes).await {
                 Ok(bytes) if bytes.len() == read.bytes => return Ok(bytes),
                 // The general path follows moved data, and reports a wrong length.
                 Ok(_) | Err(StoreError::Released(_)) => buffer.resize(read.bytes, 0),

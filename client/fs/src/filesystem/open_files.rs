@@ -171,6 +171,19 @@ impl OpenFiles {
         files.get_mut(&ino)?.reads.note(read, Instant::now())
     }
 
+    /// Records a read of data that was local.
+    pub(super) fn note_local_read(&self, ino: Ino, read: &Range<u64>) {
+        if let Some(file) = self.files.lock().get_mut(&ino) {
+            file.reads.note_local(read);
+        }
+    }
+
+    /// Whether a program is known to read the file sequentially.
+    pub(super) fn is_read_ahead(&self, ino: Ino) -> bool {
+        let files = self.files.lock();
+        files.get(&ino).is_some_and(|file| file.reads.is_proven())
+    }
+
     pub(super) fn open_directory(&self, ino: Ino, limit: u64) -> u64 {
         let handle = self.next_directory.fetch_add(1, Ordering::Relaxed);
         self.directories.lock().insert(handle, (ino, limit));

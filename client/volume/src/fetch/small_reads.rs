@@ -10,6 +10,15 @@ const SMALL_READ_BYTES_MAX: u64 = 128 << 10;
 /// Once reads have advanced by this many chunks in order, whole groups are fetched for them.
 const CHUNKS_IN_ORDER_MIN: u32 = 3;
 
+/// What a read fetches if its bytes are not on their way yet.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Breadth {
+    /// Whole groups, unless the read is small and at a random place.
+    Groups,
+    /// Only its own chunks.
+    Chunks,
+}
+
 /// The chunks of a datafile that the latest reads have passed in order. The first of these reads does not count.
 #[derive(Debug, Default)]
 pub(super) struct ChunkRun(Option<Chunks>);
@@ -30,11 +39,11 @@ impl ChunkRun {
 }
 
 impl Fetcher {
-    /// Records a read, and returns its single chunks if a program waits for a few bytes at a random place. Returns
-    /// `None` for all other reads, and if the groups of the read are in memory or on their way.
+    /// Records a read, and returns its single chunks if a program waits for a few bytes at a random place, or for a
+    /// sample. Returns `None` for all other reads, and if the groups of the read are in memory or on their way.
     pub(super) fn small_read(
         &self,
-        class: Class,
+        (class, breadth): (Class, Breadth),
         object: &Object,
         range: Range<u64>,
     ) -> Option<Vec<Chunks>> {
@@ -43,8 +52,8 @@ impl Fetcher {
         }
         let chunks = object.header().chunks_covering(range.clone());
         let is_in_order = object.chunk_run().lock().note(&chunks);
-        let is_small = range.end - range.start <= SMALL_READ_BYTES_MAX
-            && !is_in_order
+        let is_random = range.end - range.start <= SMALL_READ_BYTES_MAX && !is_in_order;
+        let is_small = (is_random || breadth == Breadth::Chunks)
             && !object
                 .groups_covering(range)
                 .all(|group| self.expects_group(object, group));

@@ -79,7 +79,7 @@ impl Unshared {
         let filesystem = Arc::clone(&self.filesystem);
         let listed =
             (!self.exclusive).then(|| self.remote_reads.begin(ino(file), offset, read.bytes));
-        let completion = filesystem.complete_read_without_copy(ino(file), offset, buffer, read);
+        let completion = filesystem.complete_kernel_read(ino(file), offset, buffer, read);
         let begun = Instant::now();
         let unfinished = self.parts.workers.gate.answer_later();
         let answering = async move {
