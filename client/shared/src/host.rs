@@ -156,6 +156,7 @@ pub trait SharedHost: Send + Sync + 'static {
     async fn admit_upload(&self, bytes: usize);
 
     /// Opens the connections for a push, because an upload has begun to arrive. Does not wait for them.
+    #[doc(hidden)]
     fn prepare_push(&self) {}
 
     /// Writes these parts to new datafiles, and starts their push. Blocking.
