@@ -53,7 +53,7 @@ use qsfs_zstor::id::{BackendId, DatafileId, Stream, VolumeId};
 use qsfs_zstor::key::VolumeKey;
 use qsfs_zstor::record::EncodingRecord;
 use range::Transfer;
-pub(crate) use small_reads::Breadth;
+pub(crate) use small_reads::FetchUnit;
 use std::collections::HashMap;
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, OnceLock};
@@ -283,19 +283,19 @@ impl Fetcher {
         offset: u64,
         bytes: u32,
     ) -> Result<Bytes, StoreError> {
-        self.read_with((class, Breadth::Groups), id, offset, bytes)
+        self.read_with((class, FetchUnit::Groups), id, offset, bytes)
             .await
     }
 
     /// Like [`Fetcher::read`], and counts the bytes as used in the read cache.
     pub(crate) async fn read_for_program(
         self: Arc<Self>,
-        breadth: Breadth,
+        unit: FetchUnit,
         id: DatafileId,
         offset: u64,
         bytes: u32,
     ) -> Result<Bytes, StoreError> {
-        let read = self.read_with((Class::Read, breadth), id, offset, bytes);
+        let read = self.read_with((Class::Read, unit), id, offset, bytes);
         let fetched = read.await?;
         if let Some(read_cache) = self.read_cache() {
             read_cache.note_read(id, offset..offset + u64::from(bytes));
@@ -305,14 +305,14 @@ impl Fetcher {
 
     async fn read_with(
         self: &Arc<Self>,
-        manner: (Class, Breadth),
+        (class, unit): (Class, FetchUnit),
         id: DatafileId,
         offset: u64,
         bytes: u32,
     ) -> Result<Bytes, StoreError> {
         self.check_reach(id, offset..offset.saturating_add(u64::from(bytes)))
             .await?;
-        let read = self.read_chunks(manner, id, offset, bytes);
+        let read = self.read_chunks((class, unit), id, offset, bytes);
         let outcome = self.while_bytes_arrive(read).await;
         outcome.map_err(|error| error.of_datafile(id))
     }
@@ -338,7 +338,7 @@ impl Fetcher {
 
     async fn read_chunks(
         self: &Arc<Self>,
-        (class, breadth): (Class, Breadth),
+        (class, unit): (Class, FetchUnit),
         id: DatafileId,
         offset: u64,
         bytes: u32,
@@ -350,7 +350,7 @@ impl Fetcher {
             return Err(FetchError::PastEnd(plain_bytes));
         }
         let wanted = self
-            .small_read((class, breadth), &object, offset..end)
+            .small_read((class, unit), &object, offset..end)
             .unwrap_or_else(|| {
                 let groups = object.groups_covering(offset..end);
                 self.read_ahead(class, &object, groups.clone());

@@ -3,7 +3,7 @@
 use crate::backends::Backends;
 use crate::cache::Cache;
 use crate::cache::read_cache::ReadCache;
-use crate::fetch::{Breadth, Fetcher};
+use crate::fetch::{FetchUnit, Fetcher};
 use crate::push::committed_data::{CommittedData, DatafileSize};
 use crate::space_check::{SpaceCheck, SpaceClaim, VolumeSpace, reserve_bytes, scale};
 use crate::store::LocalStore;
@@ -408,7 +408,7 @@ impl Store for VolumeStore {
         bytes: u32,
     ) -> BoxFuture<'static, Result<Bytes, StoreError>> {
         let fetcher = Arc::clone(&self.fetcher);
-        Box::pin(fetcher.read_for_program(Breadth::Groups, datafile, offset, bytes))
+        Box::pin(fetcher.read_for_program(FetchUnit::Groups, datafile, offset, bytes))
     }
 
     fn fetch_sample(
@@ -418,7 +418,7 @@ impl Store for VolumeStore {
         bytes: u32,
     ) -> BoxFuture<'static, Result<Bytes, StoreError>> {
         let fetcher = Arc::clone(&self.fetcher);
-        Box::pin(fetcher.read_for_program(Breadth::Chunks, datafile, offset, bytes))
+        Box::pin(fetcher.read_for_program(FetchUnit::Chunks, datafile, offset, bytes))
     }
 
     fn capacity(&self) -> Capacity {

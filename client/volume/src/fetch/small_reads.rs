@@ -12,7 +12,7 @@ const CHUNKS_IN_ORDER_MIN: u32 = 3;
 
 /// What a read fetches if its bytes are not on their way yet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Breadth {
+pub(crate) enum FetchUnit {
     /// Whole groups, unless the read is small and at a random place.
     Groups,
     /// Only its own chunks.
@@ -43,7 +43,7 @@ impl Fetcher {
     /// sample. Returns `None` for all other reads, and if the groups of the read are in memory or on their way.
     pub(super) fn small_read(
         &self,
-        (class, breadth): (Class, Breadth),
+        (class, unit): (Class, FetchUnit),
         object: &Object,
         range: Range<u64>,
     ) -> Option<Vec<Chunks>> {
@@ -53,7 +53,7 @@ impl Fetcher {
         let chunks = object.header().chunks_covering(range.clone());
         let is_in_order = object.chunk_run().lock().note(&chunks);
         let is_random = range.end - range.start <= SMALL_READ_BYTES_MAX && !is_in_order;
-        let is_small = (is_random || breadth == Breadth::Chunks)
+        let is_small = (is_random || unit == FetchUnit::Chunks)
             && !object
                 .groups_covering(range)
                 .all(|group| self.expects_group(object, group));
