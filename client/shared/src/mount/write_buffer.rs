@@ -368,7 +368,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failure_takes_the_batches_behind_it_along_and_counts_once() {
+    fn a_failure_drops_the_later_batches_and_counts_once() {
         let room = Arc::new(Semaphore::new(5));
         let append = |buffer: &mut WriteBuffer| {
             buffer.add(BufferedWrite {
