@@ -159,6 +159,9 @@ async fn the_tail_reaches_a_new_location_as_soon_as_the_policy_asks_for_it() {
         session.context.policy() == policy
     })
     .await;
+    // A remote `fsync` would wait for the routine refresh, and so hide a list that is out of date.
+    let known = session.context.backends.hosted();
+    assert!(new_ids.iter().all(|id| known.contains(id)), "{known:?}");
     write_durably(&session, "file", b"at both locations");
     let segment = cluster.metad().tail.log.segments.last().cloned().unwrap();
     assert!(
