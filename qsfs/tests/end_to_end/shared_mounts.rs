@@ -318,10 +318,13 @@ fn a_copy_beyond_a_quota_fails_and_has_no_hole() {
         return;
     };
     make_small_directory(&cluster, &leader, QUOTA_BYTES);
-    // The second write exceeds the buffers, so the failure comes while it runs.
-    for bytes in [(9 << 20) + 100, 300 << 20] {
+    // The first copy has three full batches, and an end that fits. The second is one write that exceeds the buffers, so
+    // the failure comes while it runs.
+    for (bytes, write_bytes) in [((9 << 20) + 100, 64 << 10), (300 << 20, 300 << 20)] {
         let mut file = open(&other, "small/copy");
-        let written = io::Write::write_all(&mut file, &vec![1; bytes]);
+        let written = vec![1; bytes]
+            .chunks(write_bytes)
+            .try_for_each(|part| io::Write::write_all(&mut file, part));
         assert_eq!(errno(written.and(file.sync_all())), Some(libc::EDQUOT));
         let stored = fs::read(leader.dir.join("small/copy")).unwrap();
         assert!(stored.len() <= QUOTA_BYTES && !stored.contains(&0));
