@@ -302,7 +302,14 @@ impl Copier {
             self.end_check(damage);
         }
         self.note_choices().await?;
-        self.prune(slack, damage.is_some()).await
+        let is_pruning_due = damage.is_some() || self.has_overdue_state(slack);
+        // If the newest state still had the datafiles of deleted files, an emptied volume would not seem to have
+        // shrunk, and the last state with those files would expire.
+        if is_pruning_due && !self.inventory.is_exact {
+            self.inventory.forget();
+            self.catch_up().await?;
+        }
+        self.prune(is_pruning_due).await
     }
 
     /// Lists the states, and all other files too if somebody else has changed the mirror. Returns whether it has.

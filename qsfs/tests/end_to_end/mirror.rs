@@ -7,10 +7,11 @@ mod servers;
 
 use crate::filled_cluster::assert_has;
 use crate::harness::{PROGRAM, daemons, patient_cluster};
+use nix::sys::signal::Signal;
 use qsfs_jepsen_tests::dev_cluster::shell;
 use qsfs_jepsen_tests::tree::{self, TreeOptions};
 use qsfs_jepsen_tests::wait::{holds, wait_for};
-use qsfs_jepsen_tests::{CommandOutput, DevCluster};
+use qsfs_jepsen_tests::{CommandOutput, DevCluster, process};
 use qsfs_proto::internal::MirrorReport;
 use serde_json::Value;
 use std::fs::{self, File};
@@ -36,6 +37,10 @@ impl Background {
             command.args(cluster.words(line)),
             cluster.base().join(format!("{name}.log")),
         )
+    }
+
+    fn signal(&self, signal: Signal) {
+        process::signal(self.0.id().cast_signed(), signal);
     }
 
     fn log(&self) -> String {
@@ -316,10 +321,17 @@ fn two_copiers_follow_a_busy_volume_and_prune_without_harm() {
     assert_eq!(mirror(&cluster, "~/usb --check")["lost_objects"], 0);
 
     // An intruder empties the volume. The states with the files outlast --keep, until the owner gives them up.
-    run("rm mnt/*");
+    // That needs the space to return within --keep, so the copier pauses until it has. No push follows the release of
+    // the datafiles, so the watch of the copier does not show it.
+    copier.signal(Signal::SIGSTOP);
+    run("rm mnt/*; echo gone > mnt/note");
+    cluster.sync();
     wait_for("the volume to shrink", || {
-        run("date +%N > mnt/note");
-        cluster.sync();
+        let bytes = cluster.volume()?.bytes;
+        holds(bytes < 2 << 20, bytes)
+    });
+    copier.signal(Signal::SIGCONT);
+    wait_for("the mirror to hold a state", || {
         let volume = cluster.volume()?;
         let is_held = volume.mirrors[0].held_states > 0 && volume.mirrors[0].state_bytes < 2 << 20;
         holds(is_held, format!("{:?}", volume.mirrors))

@@ -39,6 +39,9 @@ pub(super) struct VolumeInventory {
     pub(super) datafiles: Vec<MirroredDatafile>,
     /// When the volume had this head, by the cluster's clock.
     pub(super) time_ms: u64,
+    /// Whether the last refresh has found exactly the present records. A watch stops at the head, so it misses the
+    /// datafiles that the writer releases after that.
+    pub(super) is_exact: bool,
     position: Option<WatchPosition>,
     head_since: Instant,
 }
@@ -62,6 +65,7 @@ impl VolumeInventory {
             volume,
             datafiles: Vec::new(),
             time_ms: 0,
+            is_exact: false,
             position: None,
             head_since: Instant::now(),
         }
@@ -84,6 +88,7 @@ impl VolumeInventory {
         let is_usable =
             |at: &WatchPosition| is_large && (at.is_settled || at.listed_at.elapsed() < LIST_EVERY);
         let mut position = self.position.take().filter(is_usable);
+        self.is_exact = false;
         for _ in 0..LISTINGS_MAX {
             let from = match position.take() {
                 Some(position) => position,
@@ -118,6 +123,7 @@ impl VolumeInventory {
             is_settled: self.head_since.elapsed() >= LIST_EVERY,
         };
         self.datafiles.clear();
+        self.is_exact = true;
         loop {
             let after = self
                 .datafiles
@@ -154,6 +160,7 @@ impl VolumeInventory {
             if metad.began_anew() != from.began_anew {
                 return Ok(None);
             }
+            self.is_exact = false;
             from.index = index;
             from.is_settled = false;
         }

@@ -7,7 +7,7 @@
 use super::publish::PlacedMark;
 use super::{CheckDepth, Copier};
 use crate::error::MirrorError;
-use crate::format::catalog::CopierMark;
+use crate::format::catalog::{CopierMark, ExpiredStates};
 use futures::future::FutureExt;
 use futures::stream::{self, StreamExt};
 use qsfs_proto::clock::millis;
@@ -65,7 +65,7 @@ impl Copier {
         self.holdings.is_listed = false;
         let pruned = async {
             self.look().await?;
-            self.prune(Duration::ZERO, true).await
+            self.prune(true).await
         };
         if let Err(error) = pruned.await {
             tracing::debug!(%error, "cannot make room in the mirror");
@@ -73,25 +73,27 @@ impl Copier {
         self.summary.freed_bytes > 0
     }
 
-    /// Deletes states once one of them has been expired for `slack`. After a check, it sweeps in any case.
-    pub(super) async fn prune(
-        &mut self,
-        slack: Duration,
-        was_checked: bool,
-    ) -> Result<(), MirrorError> {
+    fn expired_after(&self, keep: Duration) -> ExpiredStates {
+        // Neither the clock of the cluster nor that of this machine can end a state early.
+        let now_ms = self.source.metad.clock().earliest_ms();
+        self.holdings.catalog.expired(now_ms, millis(keep))
+    }
+
+    /// Whether a state that may be deleted has been expired for `slack`.
+    pub(super) fn has_overdue_state(&self, slack: Duration) -> bool {
+        let expired = self.expired_after(self.keep().saturating_add(slack));
+        !expired.deletable.is_empty()
+    }
+
+    /// Reports the states that are held. If a pruning is due, deletes the other expired states, and sweeps.
+    pub(super) async fn prune(&mut self, is_due: bool) -> Result<(), MirrorError> {
         if self.inventory.is_empty() {
             return Ok(());
         }
-        // Neither the clock of the cluster nor that of this machine can end a state early.
-        let now_ms = self.source.metad.clock().earliest_ms();
-        let expired_after = |keep: Duration| self.holdings.catalog.expired(now_ms, millis(keep));
-        let expired = expired_after(self.keep());
-        let is_overdue = !expired_after(self.keep().saturating_add(slack))
-            .deletable
-            .is_empty();
+        let expired = self.expired_after(self.keep());
         self.reporter
             .change(|report| report.held_states = expired.held);
-        if !is_overdue && !was_checked {
+        if !is_due {
             return Ok(());
         }
         let pruned = async {
