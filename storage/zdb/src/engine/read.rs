@@ -5,7 +5,7 @@ use super::EngineError;
 use super::damage::DamageReport;
 use super::entry::{EntryHeader, header_bytes};
 use super::index::{EntryLocation, IndexEntry};
-use super::series::{LARGE_VALUE_BYTES, RecentRuns, prefix_of};
+use super::series::{LARGE_VALUE_BYTES, RecentRuns, prefix_of, runs_of};
 use super::store::{DatafileStore, StoreState, file_name};
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -130,12 +130,16 @@ impl DatafileStore {
         }
         let _alone = requesting.lock();
         if let Some(reader) = expected.reader.as_ref().filter(|_| !is_requested()) {
-            let first = self.start_of_series(key, file);
-            let limits = runs.lock().limits_for(key, &frame, first);
+            let first = runs.lock().first_to_request(key, frame.end - frame.start);
             // What follows the series may be parity, which nobody reads.
-            let run = limits.start..self.end_of_series(key, file, frame.end..limits.end);
-            reader.read_ahead(run.clone());
-            runs.lock().add(key, file, run, Instant::now());
+            let series = first.map(|first| self.runs_of_series(key, first, file));
+            let wanted = series
+                .filter(|series| series.iter().any(|run| run.contains(&offset)))
+                .unwrap_or_else(|| vec![frame.clone()]);
+            for run in &wanted {
+                reader.read_ahead(run.clone());
+            }
+            runs.lock().add(key, file, wanted, Instant::now());
         }
         true
     }
@@ -219,28 +223,22 @@ impl DatafileStore {
         }))
     }
 
-    /// Returns the offset of the first value in the series of this key, if that is in this datafile.
-    fn start_of_series(&self, key: &[u8], file: u32) -> Option<u64> {
-        let key = [prefix_of(key), &0_u32.to_be_bytes()].concat();
-        let location = self.state.read().index.get(&key).ok()??.location;
-        (location.file == file).then_some(location.offset)
-    }
-
-    /// Returns where the values end that follow this key, as far as they lie `within` a part of a datafile.
-    fn end_of_series(&self, key: &[u8], file: u32, within: Range<u64>) -> u64 {
-        let Some((prefix, number)) = key.split_last_chunk() else {
-            return within.start;
-        };
+    /// Returns the runs of a datafile that hold the series of this key, from the value with the number `first` on.
+    fn runs_of_series(&self, key: &[u8], first: u32, file: u32) -> Vec<Range<u64>> {
         let state = self.state.read();
-        let later = (u32::from_be_bytes(*number)..u32::MAX).map_while(|number| {
-            let key = [prefix, &(number + 1).to_be_bytes()].concat();
+        let values = (first..u32::MAX).map_while(|number| {
+            let key = [prefix_of(key), &number.to_be_bytes()].concat();
             let entry = state.index.get(&key).ok()??;
             let payload_bytes = header_bytes(key.len(), entry.linked) as u64;
-            let end =
-                entry.location.offset + frame_bytes(payload_bytes + u64::from(entry.value_bytes));
-            (entry.location.file == file && end <= within.end).then_some(end)
+            let bytes = frame_bytes(payload_bytes + u64::from(entry.value_bytes));
+            Some((entry.location, bytes))
         });
-        later.take(SERIES_KEYS_MAX).fold(within.start, u64::max)
+        let here = values
+            .take(SERIES_KEYS_MAX)
+            .filter_map(|(location, bytes)| {
+                (location.file == file).then_some(location.offset..location.offset + bytes)
+            });
+        runs_of(here)
     }
 
     /// Read and verify a version of a key (`None`: the current one). Returns `Ok(None)` if the key

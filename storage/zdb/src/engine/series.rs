@@ -15,66 +15,80 @@ const AHEAD_BYTES: u64 = 17 << 20;
 const BEGINNING_BYTES: u64 = 2 << 20;
 /// After this time, a run is requested again, because the kernel may have dropped it. That costs little if it has not.
 const RUN_LIFE: Duration = Duration::from_secs(3);
-const RUNS_MAX: usize = 64;
+/// The head passes over this many bytes in the time of a seek.
+const GAP_BYTES_MAX: u64 = 1_500_000;
+const REQUESTS_MAX: usize = 64;
 
 /// Returns what the keys of a series have in common.
 pub(super) fn prefix_of(key: &[u8]) -> &[u8] {
     &key[..key.len().saturating_sub(size_of::<u32>())]
 }
 
-/// The bytes of a datafile that were requested from the disk for a series.
-#[derive(Debug)]
-struct Run {
-    prefix: Vec<u8>,
-    file: u32,
-    bytes: Range<u64>,
-    requested: Instant,
+/// Joins the places of the first [`AHEAD_BYTES`] of these values into runs, in the order of the disk. The runs leave out
+/// what other writers have put between the values, unless the head would pass over that anyway.
+pub(super) fn runs_of(values: impl Iterator<Item = Range<u64>>) -> Vec<Range<u64>> {
+    let mut bytes = 0;
+    let mut runs = Vec::from_iter(values.take_while(|value| {
+        bytes += value.end - value.start;
+        bytes <= AHEAD_BYTES
+    }));
+    runs.sort_unstable_by_key(|run| run.start);
+    runs.dedup_by(|next, run| {
+        let is_near = next.start <= run.end + GAP_BYTES_MAX;
+        if is_near {
+            run.end = next.end;
+        }
+        is_near
+    });
+    runs
 }
 
-/// The runs that were requested lately. The newest is last.
+/// The bytes of a datafile that were requested from the disk for a series.
+#[derive(Debug)]
+struct Request {
+    prefix: Vec<u8>,
+    file: u32,
+    runs: Vec<Range<u64>>,
+    time: Instant,
+}
+
+/// The runs that were requested lately. The newest request is last.
 #[derive(Debug, Default)]
-pub(super) struct RecentRuns(VecDeque<Run>);
+pub(super) struct RecentRuns(VecDeque<Request>);
 
 impl RecentRuns {
     /// Whether these bytes of a datafile are in memory or on their way there.
     pub(super) fn covers(&self, file: u32, read: &Range<u64>, now: Instant) -> bool {
-        self.0.iter().any(|run| {
-            run.file == file
-                && run.bytes.start <= read.start
-                && read.end <= run.bytes.end
-                && now.saturating_duration_since(run.requested) < RUN_LIFE
+        let has_read = |run: &Range<u64>| run.start <= read.start && read.end <= run.end;
+        self.0.iter().any(|request| {
+            request.file == file
+                && now.saturating_duration_since(request.time) < RUN_LIFE
+                && request.runs.iter().any(has_read)
         })
     }
 
-    /// Returns the bytes within which the series is requested with the read of this value. `first` is the offset of the
-    /// first value of the series, if that is in the same datafile. A single read further on may be a sample, and gets
-    /// only its own bytes.
-    pub(super) fn limits_for(
-        &self,
-        key: &[u8],
-        read: &Range<u64>,
-        first: Option<u64>,
-    ) -> Range<u64> {
-        let beginning = read.start.saturating_sub(BEGINNING_BYTES)..=read.start;
-        match first.filter(|first| beginning.contains(first)) {
-            Some(first) => first..first + AHEAD_BYTES,
-            None if self.0.iter().any(|run| run.prefix == prefix_of(key)) => {
-                read.start..read.start + AHEAD_BYTES
-            }
-            None => read.clone(),
+    /// Returns the number from which a series is requested with the read of this value, which has `bytes`. A single
+    /// read further on may be a sample, and gets only its own bytes.
+    pub(super) fn first_to_request(&self, key: &[u8], bytes: u64) -> Option<u32> {
+        let (prefix, number) = key.split_last_chunk()?;
+        let number = u32::from_be_bytes(*number);
+        if u64::from(number) * bytes <= BEGINNING_BYTES {
+            return Some(0);
         }
+        let is_known = self.0.iter().any(|request| request.prefix == prefix);
+        is_known.then_some(number)
     }
 
-    /// Notes that the kernel has queued the reads of these bytes.
-    pub(super) fn add(&mut self, key: &[u8], file: u32, bytes: Range<u64>, now: Instant) {
-        if self.0.len() == RUNS_MAX {
+    /// Notes that the kernel has queued the reads of these runs.
+    pub(super) fn add(&mut self, key: &[u8], file: u32, runs: Vec<Range<u64>>, now: Instant) {
+        if self.0.len() == REQUESTS_MAX {
             self.0.pop_front();
         }
-        self.0.push_back(Run {
+        self.0.push_back(Request {
             prefix: prefix_of(key).to_vec(),
             file,
-            bytes,
-            requested: now,
+            runs,
+            time: now,
         });
     }
 }
@@ -89,16 +103,20 @@ mod tests {
     /// Reads a piece of shards that follow each other in one datafile, and returns the requested bytes.
     fn read(runs: &mut RecentRuns, shard: u32, piece: u32, now: Instant) -> u64 {
         let key = [shard.to_be_bytes(), piece.to_be_bytes()].concat();
-        let start = (u64::from(shard) * PIECES + u64::from(piece)) * PIECE;
-        let shard_end = u64::from(shard + 1) * PIECES * PIECE;
-        let read = start..start + PIECE;
-        if runs.covers(0, &read, now) {
+        let place = |piece: u64| {
+            let start = (u64::from(shard) * PIECES + piece) * PIECE;
+            start..start + PIECE
+        };
+        if runs.covers(0, &place(piece.into()), now) {
             return 0;
         }
-        let limits = runs.limits_for(&key, &read, Some(shard_end - PIECES * PIECE));
-        let end = limits.end.min(shard_end);
-        runs.add(&key, 0, limits.start..end, now);
-        end - limits.start
+        let requested = match runs.first_to_request(&key, PIECE) {
+            Some(first) => runs_of((first.into()..PIECES).map(place)),
+            None => vec![place(piece.into())],
+        };
+        let bytes = requested.iter().map(|run| run.end - run.start).sum();
+        runs.add(&key, 0, requested, now);
+        bytes
     }
 
     #[test]
@@ -117,7 +135,17 @@ mod tests {
     fn a_sample_of_each_shard_costs_only_itself() {
         let (mut runs, now) = (RecentRuns::default(), Instant::now());
         assert!((0..200).all(|shard| read(&mut runs, shard, 5 + shard % 27, now) == PIECE));
-        assert_eq!(runs.0.len(), RUNS_MAX);
+        assert_eq!(runs.0.len(), REQUESTS_MAX);
+    }
+
+    #[test]
+    fn runs_leave_out_the_shards_of_other_writers_but_not_their_single_pieces() {
+        let runs = |places: &[u64]| {
+            let runs = runs_of(places.iter().map(|at| at * PIECE..(at + 1) * PIECE));
+            Vec::from_iter(runs.iter().map(|run| (run.start / PIECE, run.end / PIECE)))
+        };
+        assert_eq!(runs(&[33, 38, 0, 35, 34]), [(0, 1), (33, 39)]);
+        assert_eq!(runs(&Vec::from_iter(0..64)), [(0, AHEAD_BYTES / PIECE)]);
     }
 
     #[test]

@@ -33,13 +33,15 @@ fn is_large_piece(operation: &WriteOperation) -> bool {
 }
 
 impl Turn {
-    /// Returns the turn after this operation. The first piece begins none, because it may be the whole shard.
+    /// Returns the turn after this operation. The first piece begins none, because it may be the whole shard. It
+    /// continues one, because pieces arrive in any order.
     pub(super) fn after(turn: Option<Self>, taken: &WriteOperation, now: Instant) -> Option<Self> {
         let prefix = prefix_of(&taken.key);
-        if !is_large_piece(taken) || taken.key[prefix.len()..].iter().all(|byte| *byte == 0) {
+        let same = turn.filter(|turn| turn.prefix == prefix);
+        let is_first = taken.key[prefix.len()..].iter().all(|byte| *byte == 0);
+        if !is_large_piece(taken) || (is_first && same.is_none()) {
             return None;
         }
-        let same = turn.filter(|turn| turn.prefix == prefix);
         Some(Self {
             prefix: taken.key.slice(..prefix.len()),
             began: same.map_or(now, |turn| turn.began),
@@ -111,6 +113,7 @@ mod tests {
         assert_eq!(choose(&[large(2, 0)], now + PATIENCE), Choice::Take(0));
         let late = now + PATIENCE * PATIENCES_PER_TURN;
         assert_eq!(choose(&[large(2, 0), large(1, 2)], late), Choice::Take(0));
+        assert!(Turn::after(Some(turn), &large(1, 0), now).is_some());
     }
 
     #[test]
