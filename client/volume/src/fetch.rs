@@ -196,6 +196,8 @@ pub struct Fetcher {
     reachability: reach::Reachability,
     pieces: pieces::Pieces,
     ahead: Arc<tokio::sync::Semaphore>,
+    /// The read-ahead that waits for the header of each datafile.
+    announced: Mutex<HashMap<DatafileId, Vec<ahead::Announcement>>>,
     reporter: report::Reporter,
     counters: FetchCounters,
 }
@@ -232,6 +234,7 @@ impl Fetcher {
             reachability: reach::Reachability::default(),
             pieces: pieces::Pieces::new(),
             ahead: Arc::new(tokio::sync::Semaphore::new(READ_AHEAD_MAX)),
+            announced: Mutex::default(),
             counters: FetchCounters::default(),
         });
         fetcher.pieces.start(Arc::downgrade(&fetcher));

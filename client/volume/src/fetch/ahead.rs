@@ -16,7 +16,7 @@ use qsfs_zstor::codec::PieceRef;
 use qsfs_zstor::id::DatafileId;
 use std::collections::BTreeMap;
 use std::ops::Range;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use tracing::Instrument;
 
 /// Reads may be out of order by this many groups and still count as sequential, because the kernel sends several reads
@@ -25,6 +25,13 @@ const DISORDER_GROUPS: u32 = 4;
 /// Reading the beginning of one large file already adds this much to `Streak::signs`. That much evidence is ignored, so
 /// that it does not cause groups of other files to be fetched.
 const SIGNS_OF_ONE_FILE: u32 = 3;
+
+/// Extents in one datafile that a sequential reader will get to.
+#[derive(Debug)]
+pub(super) struct Announcement {
+    reader: Weak<ReaderPosition>,
+    extents: Vec<FileExtent>,
+}
 
 /// Recognises reads that go through a datafile in order, beyond what the read-ahead of one file covers.
 #[derive(Debug, Default)]
@@ -135,30 +142,41 @@ impl Fetcher {
             datafiles.entry(extent.datafile).or_default().push(*extent);
         }
         for (id, extents) in datafiles {
-            let fetcher = Arc::clone(self);
-            let position = Arc::downgrade(reader);
-            let fetching = async move {
-                // A failure is ignored here, because the read that needs the datafile reports it.
-                let Ok(object) = fetcher.object_as(Class::ReadAhead, id).await else {
-                    return;
-                };
-                let span = fetcher.span(&object);
-                let wants = fetcher.pieces_ahead(&object, &extents).into_iter();
-                fetcher.pieces.want(wants.map(|(piece, ends)| Want {
-                    object: Arc::clone(&object),
-                    piece,
-                    part: None,
-                    class: Class::ReadAhead,
-                    need: Need::Reader {
-                        position: position.clone(),
-                        ends,
-                    },
-                    failed: Vec::new(),
-                    span: span.clone(),
-                }));
-            };
-            tokio::spawn(fetching.in_current_span());
+            let mut announced = self.announced.lock();
+            let waiting = announced.entry(id).or_default();
+            let reader = Arc::downgrade(reader);
+            waiting.push(Announcement { reader, extents });
+            if waiting.len() == 1 {
+                tokio::spawn(Arc::clone(self).want_announced(id).in_current_span());
+            }
         }
+    }
+
+    /// Waits for the header of a datafile, and then wants all pieces that were announced meanwhile at once. Otherwise a
+    /// later piece could be requested first, and a disk would seek to the middle of a shard before it reads all of it.
+    async fn want_announced(self: Arc<Self>, id: DatafileId) {
+        let object = self.object_as(Class::ReadAhead, id).await;
+        let announced = self.announced.lock().remove(&id).unwrap_or_default();
+        // A failure is ignored here, because the read that needs the datafile reports it.
+        let Ok(object) = object else { return };
+        let span = self.span(&object);
+        let mut wants = Vec::new();
+        for Announcement { reader, extents } in announced {
+            let pieces = self.pieces_ahead(&object, &extents).into_iter();
+            wants.extend(pieces.map(|(piece, ends)| Want {
+                object: Arc::clone(&object),
+                piece,
+                part: None,
+                class: Class::ReadAhead,
+                need: Need::Reader {
+                    position: reader.clone(),
+                    ends,
+                },
+                failed: Vec::new(),
+                span: span.clone(),
+            }));
+        }
+        self.pieces.want(wants);
     }
 
     /// Ends the read-ahead for a group that a program has just read. It may have been announced for a later offset of

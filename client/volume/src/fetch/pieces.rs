@@ -5,6 +5,7 @@ use super::speeds::Observation;
 use super::{FetchError, Fetcher, Object, PieceFailure};
 use bytes::Bytes;
 use futures::FutureExt;
+use futures::stream::{FuturesUnordered, StreamExt};
 use parking_lot::Mutex;
 use qsfs_zdb::client::ClientError;
 use qsfs_zstor::codec::PieceRef;
@@ -89,9 +90,15 @@ impl Fetcher {
         let requests = schedule.step(&observed, limit, Instant::now());
         let is_busy = schedule.is_busy();
         drop(schedule);
-        for request in requests {
+        // One task sends the requests in their order. Separate tasks would start in any order, and a disk would have to
+        // seek for the middle of a shard before it reads the beginning.
+        let serve = |request: PieceRequest| {
             let span = request.span.clone();
-            tokio::spawn(Arc::clone(&self).serve(request).instrument(span));
+            Arc::clone(&self).serve(request).instrument(span)
+        };
+        let serving: FuturesUnordered<_> = requests.into_iter().map(serve).collect();
+        if !serving.is_empty() {
+            tokio::spawn(serving.count());
         }
         is_busy
     }
