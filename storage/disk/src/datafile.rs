@@ -215,6 +215,23 @@ impl Datafile {
         header: DatafileHeader,
     ) -> Result<Self, DatafileError> {
         let fail = |step| DatafileError::io(step, path);
+        let datafile = Self::create_unsynced(media, path, header)?;
+        datafile.shared.file.sync_data().map_err(fail("sync"))?;
+        if let Some(dir) = path.parent() {
+            media.sync_dir(dir).map_err(fail("sync the directory of"))?;
+        }
+        Ok(datafile)
+    }
+
+    /// Like [`Datafile::create`], for a file that is ignored unless it is complete. Its header becomes durable with its
+    /// first frames, and its name with a sync of the directory. Until then, a crash may leave any bytes in it.
+    #[doc(hidden)]
+    pub fn create_unsynced(
+        media: &Arc<dyn Media>,
+        path: &Path,
+        header: DatafileHeader,
+    ) -> Result<Self, DatafileError> {
+        let fail = |step| DatafileError::io(step, path);
         let file = media
             .open(path, OpenMode::CreateNew)
             .map_err(fail("create"))?;
@@ -224,10 +241,6 @@ impl Datafile {
         };
         file.write_all_at(&file_header.encode(), 0)
             .map_err(fail("write the header of"))?;
-        file.sync_data().map_err(fail("sync"))?;
-        if let Some(dir) = path.parent() {
-            media.sync_dir(dir).map_err(fail("sync the directory of"))?;
-        }
         Ok(Self::assemble(
             SharedFile::new(file, path, file_header, FILE_HEADER_BYTES),
             FILE_HEADER_BYTES,
@@ -397,13 +410,26 @@ impl Datafile {
     /// damage and not as a torn tail.
     pub fn mark(&mut self) -> Result<(), DatafileError> {
         self.sync()?;
+        self.append_mark()?;
+        self.sync()
+    }
+
+    /// Like [`Datafile::mark`] with a single sync, for a temporary file that gets its name only after this call. The
+    /// mark is written before it is true, so what a crash leaves of the file must never be read.
+    #[doc(hidden)]
+    pub fn mark_temporary(mut self) -> Result<(), DatafileError> {
+        self.shared.durable.store(self.length, Ordering::Release);
+        self.append_mark()?;
+        self.sync()
+    }
+
+    fn append_mark(&mut self) -> Result<(), DatafileError> {
         let mark = FrameParts {
             kind: KIND_MARK,
             prefix: &[],
             parts: &[],
         };
-        self.append_frames(&[mark], &[], false)?;
-        self.sync()
+        self.append_frames(&[mark], &[], false).map(drop)
     }
 
     /// True if everything that was appended is durable.
@@ -417,12 +443,7 @@ impl Datafile {
         if !self.is_durable() || self.marked_at == self.length {
             return Ok(());
         }
-        let mark = FrameParts {
-            kind: KIND_MARK,
-            prefix: &[],
-            parts: &[],
-        };
-        self.append_frames(&[mark], &[], false)?;
+        self.append_mark()?;
         // The mark itself need not be durable.
         self.marked_at = self.length;
         Ok(())

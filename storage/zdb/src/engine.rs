@@ -41,6 +41,7 @@ mod pipeline;
 mod queue;
 mod read;
 pub(crate) mod read_only;
+mod recent_entries;
 mod series;
 mod settings;
 mod shared_disk;

@@ -4,6 +4,7 @@ use super::EngineError;
 use super::commit::{PlannedEntry, WriteResult};
 use super::header_copies::HeaderCopies;
 use super::index::EntryLocation;
+use super::recent_entries::{CompletedDatafile, RecentEntries};
 use super::store::{ActiveDatafile, DatafileStore, append_counters, file_header, file_name};
 use qsfs_disk::datafile::{Datafile, DatafileError, FrameParts};
 
@@ -172,6 +173,12 @@ impl DatafileStore {
         state.readers.insert(number, fresh.reader());
         let complete = std::mem::replace(&mut state.active, number);
         state.close_datafile(complete, &self.open_files);
+        let none_yet = RecentEntries::starting_at(fresh.len());
+        state.completed = Some(CompletedDatafile {
+            file: complete,
+            entries: std::mem::replace(&mut writer.recent_entries, none_yet),
+            counters: writer.counters,
+        });
         writer.active = fresh;
         writer.header_copies = HeaderCopies::default();
         Ok(())

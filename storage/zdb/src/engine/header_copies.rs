@@ -103,6 +103,7 @@ impl ActiveDatafile {
     pub(super) fn record_entries(&mut self, run: &[PlannedEntry]) {
         for entry in run.iter().filter_map(PlannedEntry::info) {
             self.header_copies.push(&entry);
+            self.recent_entries.push(&entry);
         }
     }
 

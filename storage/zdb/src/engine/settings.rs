@@ -246,11 +246,11 @@ pub(super) fn save_file(
     (kind, bytes): (u8, &[u8]),
 ) -> Result<(), EngineError> {
     atomic_file::replace_with(&**media, &dir.join(name), |temporary| {
-        let mut file = Datafile::create(media, temporary, header)?;
+        let mut file = Datafile::create_unsynced(media, temporary, header)?;
         // Written twice, so that one bad sector does not lose the file.
         file.append(kind, &[bytes])?;
         file.append(kind, &[bytes])?;
-        Ok(file.mark()?)
+        Ok(file.mark_temporary()?)
     })
 }
 

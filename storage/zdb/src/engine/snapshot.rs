@@ -10,6 +10,7 @@ use super::EngineError;
 use super::compact::KeepGoing;
 use super::entry::{EntryHeader, KIND_COUNTERS, NamespaceCounters};
 use super::index::EntryLocation;
+use super::recent_entries::CompletedDatafile;
 use super::store::{DatafileStore, StoreState};
 use qsfs_disk::datafile::{
     Datafile, DatafileError, DatafileHeader, DatafileId, DatafileReader, FrameInfo, frame_bytes,
@@ -308,20 +309,25 @@ fn count(file: u32, mut block: &[u8]) -> Option<u64> {
 }
 
 /// Write the snapshot of a datafile, which must be durable. Returns the number of entries, or `None`
-/// if the datafile is damaged: only reading the datafile itself reports that.
-pub(super) fn write(
+/// if the datafile is damaged: only reading the datafile itself reports that. The entries that are
+/// `known` are not read.
+fn write(
     media: &Arc<dyn Media>,
     dir: &Path,
     file: u32,
     reader: &DatafileReader,
+    known: Option<&CompletedDatafile>,
 ) -> Result<Option<u64>, EngineError> {
     let path = dir.join(file_name(file));
     remove(media, dir, file)?;
-    let written = write_new(media, &path, file, reader);
+    let written = write_new(media, &path, file, reader, known);
     if !matches!(written, Ok(Some(_))) {
         // An incomplete snapshot is ignored when opened. If this fails too, it only takes space.
         let _ = media.remove(&path);
+        return written;
     }
+    let named = media.sync_dir(dir);
+    named.map_err(EngineError::io("sync directory", dir))?;
     written
 }
 
@@ -330,8 +336,9 @@ fn write_new(
     path: &Path,
     file: u32,
     reader: &DatafileReader,
+    known: Option<&CompletedDatafile>,
 ) -> Result<Option<u64>, EngineError> {
-    let mut snapshot = Datafile::create(media, path, header(file))?;
+    let mut snapshot = Datafile::create_unsynced(media, path, header(file))?;
     let mut end = SnapshotEnd {
         salt: reader.salt(),
         covered: reader.len(),
@@ -339,6 +346,15 @@ fn write_new(
         counters: NamespaceCounters::FIRST,
     };
     let mut block = Vec::with_capacity(BLOCK_BYTES + 1024);
+    let mut add = |entry: &EntryInfo<'_>| {
+        entry.encode(&mut block);
+        end.entries += 1;
+        if block.len() >= BLOCK_BYTES {
+            snapshot.append(KIND_ENTRIES, &[&block])?;
+            block.clear();
+        }
+        Ok::<_, DatafileError>(())
+    };
     let mut frames = reader.frame_infos(0);
     while let Some(header) = frames.next_info() {
         let header = match header {
@@ -346,19 +362,19 @@ fn write_new(
             Err(DatafileError::Damaged { .. }) => return Ok(None),
             Err(error) => return Err(error.into()),
         };
+        if known.is_some_and(|known| header.offset >= known.entries.from) {
+            break;
+        }
         match EntryInfo::decode_frame(file, &header) {
-            FrameKind::Entry(entry) => {
-                entry.encode(&mut block);
-                end.entries += 1;
-            }
+            FrameKind::Entry(entry) => add(&entry)?,
             // The last counters apply, because a flush restarts ids.
             FrameKind::Counters(counters) => end.counters = counters,
             FrameKind::Other => {}
         }
-        if block.len() >= BLOCK_BYTES {
-            snapshot.append(KIND_ENTRIES, &[&block])?;
-            block.clear();
-        }
+    }
+    if let Some(known) = known {
+        known.entries.all(file).try_for_each(|entry| add(&entry))?;
+        end.counters = known.counters;
     }
     if !block.is_empty() {
         snapshot.append(KIND_ENTRIES, &[&block])?;
@@ -434,7 +450,10 @@ impl DatafileStore {
         }
         // The last free space is for data that cannot be recreated.
         if is_durable && !self.was_low_on_space() {
-            match write(&self.media, &self.dir, file, reader) {
+            let mut state = self.state.write();
+            let completed = state.completed.take_if(|completed| completed.file == file);
+            drop(state);
+            match write(&self.media, &self.dir, file, reader, completed.as_ref()) {
                 Ok(Some(entries)) => self.packs.lock().add_waiting(file, entries),
                 Ok(None) => {}
                 Err(error) => tracing::info!(

@@ -17,6 +17,7 @@ use super::manifest::ManifestEntry;
 use super::packs::Packs;
 use super::pending::PendingEntries;
 use super::read::ReadAhead;
+use super::recent_entries::{CompletedDatafile, RecentEntries};
 use super::settings::StoredSettings;
 use super::{EngineError, EngineOptions, SyncPolicy, snapshot};
 use parking_lot::{Condvar, Mutex, RwLock};
@@ -98,6 +99,7 @@ pub(super) struct StoreState {
     /// The length covered by the snapshot of each datafile. Also set if writing a snapshot failed,
     /// so that it is not repeated.
     pub(super) snapshots: BTreeMap<u32, u64>,
+    pub(super) completed: Option<CompletedDatafile>,
     /// Datafiles written to since the last reset.
     pub(super) dirty: BTreeSet<u32>,
     /// Datafiles with entries that were replaced or deleted since the last reset.
@@ -125,6 +127,7 @@ pub(super) struct ActiveDatafile {
     pub(super) counters: NamespaceCounters,
     pub(super) free_space: FreeSpace,
     pub(super) header_copies: HeaderCopies,
+    pub(super) recent_entries: RecentEntries,
     /// Small appends that must still come before the datafile is extended ahead again.
     pub(super) appends_until_fill: u8,
 }
@@ -245,10 +248,12 @@ impl DatafileStore {
                 output: None,
                 blocked: BTreeMap::new(),
                 snapshots: loaded.snapshots,
+                completed: None,
                 dirty: BTreeSet::new(),
                 replaced: BTreeSet::new(),
             }),
             writer: Mutex::new(ActiveDatafile {
+                recent_entries: RecentEntries::starting_at(active.len()),
                 active,
                 counters: loaded.counters,
                 free_space: FreeSpace::default(),

@@ -5,6 +5,7 @@ use super::{
     SimMedia, assert_same, datafiles, delete, key, opened, options, set, value,
 };
 use crate::engine::entry::NamespaceCounters;
+use crate::engine::manifest::Manifest;
 use crate::engine::snapshot::{self, DatafileSnapshot};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -107,6 +108,54 @@ fn loaded(media: &SimMedia, path: &Path) -> Option<(u32, u64, u64, NamespaceCoun
         found.counters(),
         entries,
     ))
+}
+
+/// The entries from before the namespace was opened are read from the datafile, and all later ones are not.
+#[test]
+fn the_snapshot_of_a_filled_datafile_comes_from_memory_and_is_the_same() {
+    let media = SimMedia::new();
+    let (engine, namespace) = opened(&media);
+    set(&namespace, b"before", b"1").unwrap();
+    engine.close();
+    drop(namespace);
+    let (_engine, namespace) = opened(&media);
+    for k in 1..=3 {
+        set(&namespace, &key(k), &value(100, k)).unwrap();
+        set(&namespace, b"marked", &value(100, k)).unwrap();
+    }
+    delete(&namespace, &key(2)).unwrap();
+    namespace.jump().unwrap();
+
+    let intact = media.clone_durable();
+    let datafile = &datafiles(&media)[0];
+    let stored = media.contents(datafile).unwrap();
+    let header = stored.windows(6).position(|bytes| bytes == b"marked");
+    media.flip(datafile, header.unwrap() as u64, 1);
+    namespace.shared.store.write_snapshots(&|_| true);
+
+    let path = datafile.with_extension("idx");
+    let _ = intact.remove(&path);
+    let (_engine, reopened) = opened(&intact);
+    reopened.shared.store.write_snapshots(&|_| true);
+    let expected = loaded(&intact, &path).unwrap();
+    assert_eq!(expected.2, 8);
+    assert_eq!(loaded(&media, &path), Some(expected));
+}
+
+/// A spinning disk loses 30 ms with each sync.
+#[test]
+fn the_manifest_and_the_snapshot_take_one_sync_each() {
+    let media = SimMedia::new();
+    let (_engine, namespace) = opened(&media);
+    set(&namespace, &key(1), &value(400, 1)).unwrap();
+    namespace.jump().unwrap();
+    media.inject(DiskFault::FailSync(2));
+    namespace.shared.store.write_manifest(|_| true).unwrap();
+    namespace.shared.store.write_snapshots(&|_| true);
+    let durable = media.clone_durable();
+    assert!(loaded(&durable, &datafiles(&media)[0].with_extension("idx")).is_some());
+    let durable: Arc<dyn Media> = Arc::new(durable);
+    assert_eq!(Manifest::load(&durable, Path::new(DIR)).files.len(), 2);
 }
 
 /// Opening a namespace for every bit would be slow. So every bit is checked against the reader of snapshots, and one
