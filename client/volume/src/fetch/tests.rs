@@ -16,7 +16,7 @@ use qsfs_zstor::codec::{
     StripeEncoder, TAG_BYTES,
 };
 use qsfs_zstor::id::{BackendId, Epoch, Salt, Stream};
-use qsfs_zstor::piece::encode_piece;
+use qsfs_zstor::piece::{PieceKey, encode_piece};
 use rand::rngs::StdRng;
 use rand::{Rng, RngCore, SeedableRng};
 use std::convert::Infallible;
@@ -159,6 +159,67 @@ async fn a_waiting_read_overtakes_read_ahead() {
     let read = fetcher.read(ID, 38 << 20, 100).await.unwrap();
     assert!(read == plain[38 << 20..][..100]);
     assert_eq!(fetcher.counters().reconstructed.load(Ordering::Relaxed), 0);
+}
+
+/// Backends that note the shard and the row of each piece that is requested.
+#[derive(Clone)]
+struct Noting<T>(T, Arc<Mutex<Vec<(u32, u32)>>>);
+
+impl Connector for Noting<FakeCluster> {
+    fn connect(&self, backend: &Backend) -> Arc<dyn PieceStore> {
+        Arc::new(Noting(self.0.connect(backend), Arc::clone(&self.1)))
+    }
+}
+
+#[async_trait]
+impl PieceStore for Noting<Arc<dyn PieceStore>> {
+    async fn get(&self, key: &[u8]) -> Result<Option<Bytes>, ClientError> {
+        let piece = PieceKey::from_bytes(key).unwrap();
+        self.1.lock().push((piece.shard, piece.piece));
+        self.0.get(key).await
+    }
+
+    async fn set(&self, key: &[u8], value: Bytes) -> Result<(), ClientError> {
+        self.0.set(key, value).await
+    }
+
+    async fn delete(&self, key: &[u8]) -> Result<bool, ClientError> {
+        self.0.delete(key).await
+    }
+}
+
+/// A worker thread runs the task that was woken last before the others, which the default runtime of tests does not.
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn read_ahead_that_has_waited_for_the_header_requests_each_shard_in_order() {
+    const STEP: u64 = 1 << 20;
+    const STEPS: u64 = 12;
+    let cluster = FakeCluster::new("4+2", 0, 2);
+    let (plain, _) = store(&cluster, (STEPS * STEP).try_into().unwrap());
+    let backends = Noting(cluster.clone(), Arc::default());
+    let fetcher = fetcher(&cluster, backends.clone()).await;
+    let reader = Arc::new(ReaderPosition::new(0, Instant::now()));
+    let announce = {
+        let (fetcher, reader) = (Arc::clone(&fetcher), Arc::clone(&reader));
+        async move {
+            for start in (0..STEPS).map(|step| step * STEP) {
+                let extent = FileExtent {
+                    start,
+                    datafile: ID,
+                    offset: start,
+                    bytes: STEP,
+                };
+                fetcher.prefetch_for(&reader, &[extent]);
+            }
+        }
+    };
+    tokio::spawn(announce).await.unwrap();
+    until("the fetch has come this far", async || {
+        fetcher.bytes_in_memory() >= plain.len()
+    })
+    .await;
+    let mut requested = backends.1.lock().clone();
+    requested.sort_by_key(|(shard, _)| *shard);
+    assert!(requested.is_sorted(), "{requested:?}");
 }
 
 #[tokio::test]
