@@ -138,8 +138,9 @@ fn take_batch(state: &mut MutexGuard<'_, QueueState>, first: usize) -> QueuedBat
             batch.answers.push(next.answer);
         }
     }
-    if let Some(last) = batch.operations.last() {
-        state.turn = Turn::after(state.turn.take(), last, Instant::now());
+    let now = Instant::now();
+    for taken in &batch.operations {
+        state.turn = Turn::after(state.turn.take(), taken, now);
     }
     batch
 }

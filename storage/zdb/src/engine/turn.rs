@@ -4,6 +4,7 @@
 use super::commit::{WriteAction, WriteOperation};
 use super::series::{LARGE_VALUE_BYTES, prefix_of};
 use bytes::Bytes;
+use std::ops::RangeInclusive;
 use std::time::{Duration, Instant};
 
 /// A turn lasts at most this many times the wait for one piece, so that a slow writer cannot hold up a quick one.
@@ -16,6 +17,11 @@ pub(super) struct Turn {
     prefix: Bytes,
     began: Instant,
     last_piece: Instant,
+    /// The lowest and the highest number of the pieces that were written in this turn.
+    numbers: RangeInclusive<u32>,
+    pieces: u64,
+    /// Whether the last piece of the shard is among them.
+    has_end: bool,
 }
 
 /// What the commit thread does next.
@@ -33,20 +39,33 @@ fn is_large_piece(operation: &WriteOperation) -> bool {
 }
 
 impl Turn {
-    /// Returns the turn after this operation. The first piece begins none, because it may be the whole shard. It
-    /// continues one, because pieces arrive in any order.
+    /// Returns the turn after this operation. The first piece begins none, because it may be the whole shard. A small
+    /// piece is the last of its shard, but pieces arrive in any order, so the turn lasts until none is missing.
     pub(super) fn after(turn: Option<Self>, taken: &WriteOperation, now: Instant) -> Option<Self> {
-        let prefix = prefix_of(&taken.key);
-        let same = turn.filter(|turn| turn.prefix == prefix);
-        let is_first = taken.key[prefix.len()..].iter().all(|byte| *byte == 0);
-        if !is_large_piece(taken) || (is_first && same.is_none()) {
-            return None;
-        }
-        Some(Self {
-            prefix: taken.key.slice(..prefix.len()),
-            began: same.map_or(now, |turn| turn.began),
-            last_piece: now,
-        })
+        let Some((prefix, number)) = taken.key.split_last_chunk() else {
+            return turn;
+        };
+        let number = u32::from_be_bytes(*number);
+        let is_large = is_large_piece(taken);
+        let mut turn = match turn {
+            Some(turn) if turn.prefix == prefix => turn,
+            other if !is_large => return other,
+            _ if number == 0 => return None,
+            _ => Self {
+                prefix: taken.key.slice(..prefix.len()),
+                began: now,
+                last_piece: now,
+                numbers: number..=number,
+                pieces: 0,
+                has_end: false,
+            },
+        };
+        turn.last_piece = now;
+        turn.numbers = number.min(*turn.numbers.start())..=number.max(*turn.numbers.end());
+        turn.pieces += 1;
+        turn.has_end |= !is_large;
+        let lacks_none = turn.pieces > u64::from(turn.numbers.end() - turn.numbers.start());
+        (!(turn.has_end && lacks_none)).then_some(turn)
     }
 
     /// Chooses among the waiting operations. Only large pieces of other shards are passed, so the operations on one
@@ -113,7 +132,18 @@ mod tests {
         assert_eq!(choose(&[large(2, 0)], now + PATIENCE), Choice::Take(0));
         let late = now + PATIENCE * PATIENCES_PER_TURN;
         assert_eq!(choose(&[large(2, 0), large(1, 2)], late), Choice::Take(0));
-        assert!(Turn::after(Some(turn), &large(1, 0), now).is_some());
+    }
+
+    #[test]
+    fn a_turn_lasts_until_the_pieces_that_the_last_one_has_overtaken_are_written() {
+        let now = Instant::now();
+        let mut turn = None;
+        let small_write = piece(2, 0, 100);
+        for taken in [large(1, 1), large(1, 0), piece(1, 3, 100), small_write] {
+            turn = Turn::after(turn, &taken, now);
+            assert!(turn.is_some());
+        }
+        assert!(Turn::after(turn, &large(1, 2), now).is_none());
     }
 
     #[test]
