@@ -24,8 +24,8 @@ pub(super) fn prefix_of(key: &[u8]) -> &[u8] {
     &key[..key.len().saturating_sub(size_of::<u32>())]
 }
 
-/// Joins the places of the first [`AHEAD_BYTES`] of these values into runs, in the order of the disk. The runs leave out
-/// what other writers have put between the values, unless the head would pass over that anyway.
+/// Joins the places of the first [`AHEAD_BYTES`] of these values into runs, in the order of the disk. The runs leave
+/// out what other writers have put between the values, unless the head would pass over that anyway.
 pub(super) fn runs_of(values: impl Iterator<Item = Range<u64>>) -> Vec<Range<u64>> {
     let mut bytes = 0;
     let mut runs = Vec::from_iter(values.take_while(|value| {
