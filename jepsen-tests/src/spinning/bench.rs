@@ -76,19 +76,19 @@ impl DiskUse {
     }
 }
 
-/// Waits for the end of what earlier work has left to do. A backend reads the headers of each datafile that it has
-/// filled, for its index. That would disturb whichever work is measured next.
+/// Waits for the end of what earlier work has left to do. A backend writes the index of each datafile that it has
+/// filled. That would disturb whichever work is measured next.
 fn wait_until_quiet(disks: &[SpinningDisk]) {
-    let take_read_bytes = || -> u64 {
-        disks
-            .iter()
-            .map(|disk| disk.take_counts().reading.bytes)
+    let take_bytes = || -> u64 {
+        let counts = disks.iter().map(SpinningDisk::take_counts);
+        counts
+            .map(|disk| disk.reading.bytes + disk.writing.bytes)
             .sum()
     };
     wait_within(PATIENCE, "quiet disks", || {
-        take_read_bytes();
+        take_bytes();
         std::thread::sleep(QUIET_TIME);
-        holds(take_read_bytes() == 0, "they are read")
+        holds(take_bytes() == 0, "they are in use")
     });
 }
 
