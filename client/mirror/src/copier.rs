@@ -105,6 +105,8 @@ pub struct Copier {
     holdings: Holdings,
     /// When the states were last listed.
     looked_at: Option<Instant>,
+    /// When the last pruning ended.
+    pruned_at: Option<Instant>,
     summary: RoundSummary,
 }
 
@@ -133,6 +135,7 @@ impl Copier {
                 inventory: VolumeInventory::new(volume),
                 holdings: Holdings::default(),
                 looked_at: None,
+                pruned_at: None,
                 summary: RoundSummary::default(),
             })
         }
@@ -302,7 +305,7 @@ impl Copier {
             self.end_check(damage);
         }
         self.note_choices().await?;
-        let is_pruning_due = damage.is_some() || self.has_overdue_state(slack);
+        let is_pruning_due = damage.is_some() || self.is_pruning_overdue(slack);
         // If the newest state still had the datafiles of deleted files, an emptied volume would not seem to have
         // shrunk, and the last state with those files would expire.
         if is_pruning_due && !self.inventory.is_exact {

@@ -13,6 +13,7 @@ use futures::stream::{self, StreamExt};
 use qsfs_proto::clock::millis;
 use qsfs_zstor::random::os_random;
 use std::time::Duration;
+use tokio::time::Instant;
 
 /// The files that one sweep deletes. Its mark lists them, and must be small enough for a slow link.
 const SWEEP_FILES_MAX: usize = 10_000;
@@ -79,10 +80,11 @@ impl Copier {
         self.holdings.catalog.expired(now_ms, millis(keep))
     }
 
-    /// Whether a state that may be deleted has been expired for `slack`.
-    pub(super) fn has_overdue_state(&self, slack: Duration) -> bool {
+    /// Whether a state has been expired for `slack`, and the last pruning is as long ago. If the target allows no
+    /// deletions, every round would otherwise list all records for another attempt.
+    pub(super) fn is_pruning_overdue(&self, slack: Duration) -> bool {
         let expired = self.expired_after(self.keep().saturating_add(slack));
-        !expired.deletable.is_empty()
+        !expired.deletable.is_empty() && self.pruned_at.is_none_or(|at| at.elapsed() >= slack)
     }
 
     /// Reports the states that are held. If a pruning is due, deletes the other expired states, and sweeps.
@@ -110,6 +112,7 @@ impl Copier {
             Err(error) if error.is_denied() => self.summary.may_not_delete = true,
             other => other?,
         }
+        self.pruned_at = Some(Instant::now());
         self.reporter
             .change(|report| self.holdings.describe(report));
         if self.summary.expired_states > 0 && self.reporter.current().lost_objects > 0 {
