@@ -126,7 +126,10 @@ impl Machine {
     #[track_caller]
     pub(crate) fn set_up_server(&mut self, line: &str) -> String {
         let output = self.set_up(line, "qsfs join ");
-        output.split_whitespace().last().unwrap().to_owned()
+        // A gateway may print its address afterwards.
+        let command = output.lines().rfind(|line| line.contains("qsfs join "));
+        let token = command.and_then(|line| line.split_whitespace().last());
+        token.unwrap().to_owned()
     }
 
     /// Repeats the command of the set-up, as a container does.
