@@ -25,7 +25,8 @@ pub(super) fn prefix_of(key: &[u8]) -> &[u8] {
 }
 
 /// Joins the places of the first [`AHEAD_BYTES`] of these values into runs, in the order of the disk. The runs leave
-/// out what other writers have put between the values, unless the head would pass over that anyway.
+/// out what other writers have put between the values, unless the head would pass over that anyway. Such gaps take
+/// page cache too, so they at most double the limit.
 pub(super) fn runs_of(values: impl Iterator<Item = Range<u64>>) -> Vec<Range<u64>> {
     let mut bytes = 0;
     let mut runs = Vec::from_iter(values.take_while(|value| {
@@ -33,9 +34,12 @@ pub(super) fn runs_of(values: impl Iterator<Item = Range<u64>>) -> Vec<Range<u64
         bytes <= AHEAD_BYTES
     }));
     runs.sort_unstable_by_key(|run| run.start);
+    let mut room_for_gaps = AHEAD_BYTES;
     runs.dedup_by(|next, run| {
-        let is_near = next.start <= run.end + GAP_BYTES_MAX;
+        let gap = next.start.saturating_sub(run.end);
+        let is_near = gap <= GAP_BYTES_MAX.min(room_for_gaps);
         if is_near {
+            room_for_gaps -= gap;
             run.end = next.end;
         }
         is_near
@@ -146,6 +150,9 @@ mod tests {
         };
         assert_eq!(runs(&[33, 38, 0, 35, 34]), [(0, 1), (33, 39)]);
         assert_eq!(runs(&Vec::from_iter(0..64)), [(0, AHEAD_BYTES / PIECE)]);
+        let scattered = runs(&Vec::from_iter((0..200).step_by(3)));
+        let pieces: u64 = scattered.iter().map(|(start, end)| end - start).sum();
+        assert_eq!(pieces * PIECE, 2 * AHEAD_BYTES);
     }
 
     #[test]
