@@ -76,20 +76,26 @@ impl DiskUse {
     }
 }
 
-/// Waits for the end of what earlier work has left to do. A backend writes the index of each datafile that it has
-/// filled. That would disturb whichever work is measured next.
-fn wait_until_quiet(disks: &[SpinningDisk]) {
-    let take_bytes = || -> u64 {
-        let counts = disks.iter().map(SpinningDisk::take_counts);
-        counts
-            .map(|disk| disk.reading.bytes + disk.writing.bytes)
-            .sum()
+/// Waits until the disks have nothing left to do, and returns what each has done since its counts were last taken. A
+/// backend writes the index of a datafile only after the push that has filled it.
+fn wait_until_quiet(disks: &[SpinningDisk]) -> Vec<DiskCounts> {
+    let mut totals = vec![DiskCounts::default(); disks.len()];
+    let mut take_bytes = || -> u64 {
+        let mut bytes = 0;
+        for (total, disk) in totals.iter_mut().zip(disks) {
+            let counts = disk.take_counts();
+            total.reading = [total.reading, counts.reading].into_iter().sum();
+            total.writing = [total.writing, counts.writing].into_iter().sum();
+            bytes += counts.reading.bytes + counts.writing.bytes;
+        }
+        bytes
     };
     wait_within(PATIENCE, "quiet disks", || {
         take_bytes();
         std::thread::sleep(QUIET_TIME);
         holds(take_bytes() == 0, "they are in use")
     });
+    totals
 }
 
 /// The rate with which a line is compared.
@@ -125,7 +131,7 @@ impl DiskBench<'_> {
         });
     }
 
-    /// Starts the work on cold disks. Writes that it leaves in the page cache count too.
+    /// Starts the work on cold disks. Writes that it leaves in the page cache, or to the background, count too.
     fn measure(&self, disks: &[SpinningDisk], work: impl FnOnce()) -> DiskUse {
         let on_all = |step: fn(&SpinningDisk)| {
             std::thread::scope(|scope| {
@@ -141,7 +147,7 @@ impl DiskBench<'_> {
         work();
         on_all(|disk| disk.run(r#"sync -f "$0""#));
         let model_s = begun.elapsed().as_secs_f64() / self.options.slowdown;
-        let disks: Vec<_> = disks.iter().map(SpinningDisk::take_counts).collect();
+        let disks = wait_until_quiet(disks);
         let busy_s = |disk: &DiskCounts| disk.reading.busy_s + disk.writing.busy_s;
         DiskUse {
             busiest_part: disks.iter().map(busy_s).fold(0.0, f64::max) / model_s,
