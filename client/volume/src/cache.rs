@@ -293,7 +293,7 @@ impl Cache {
                     .map(|range| range.end.min(file.bytes) - range.start)
                     .sum(),
                 last_used: usage.last_used_us,
-                is_reused: usage.is_reused,
+                reuse: usage.reuse,
             }
         });
         let segments = self

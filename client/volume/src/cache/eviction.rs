@@ -1,13 +1,15 @@
 //! Chooses the local copies to evict. Pure: no I/O.
 //!
-//! The order is that of a segmented LRU. Copies that were read at most once go first, so that a backup of the whole
-//! volume does not push out what is used regularly. Pinned bytes go last.
+//! The order is that of a segmented LRU. Copies that were not reused go first, so that a backup of the whole volume
+//! does not push out what is used regularly. Copies in regular use have the first claim to the protected segment.
+//! Pinned bytes go last.
 //!
 //! To evict the unpinned part of a copy, its pinned part must be copied. So copies that are almost fully pinned go
 //! after the other copies, and the bytes that one eviction copies are limited.
 
 #[doc(hidden)]
 pub use crate::compat::eviction::*;
+use crate::store::usage::Reuse;
 
 /// Eviction begins above the high water mark and ends below the low water mark. Both marks are in percent of the limit.
 const HIGH_WATER_PERCENT: u64 = 95;
@@ -29,8 +31,7 @@ pub(crate) struct Candidate<K> {
     pub(crate) pinned_bytes: u64,
     /// Time of the last use. Lower values are older.
     pub(crate) last_used: u64,
-    /// Whether any bytes of the copy were read twice.
-    pub(crate) is_reused: bool,
+    pub(crate) reuse: Reuse,
 }
 
 impl<K> Candidate<K> {
@@ -44,7 +45,7 @@ impl<K> Candidate<K> {
             bytes: self.bytes,
             pinned_bytes: self.pinned_bytes,
             last_used: self.last_used,
-            is_reused: self.is_reused,
+            reuse: self.reuse,
         }
     }
 }
@@ -99,14 +100,15 @@ pub(crate) fn choose<K: Copy>(
     }
     let unpinned = |copy: &Candidate<K>| copy.bytes - copy.pinned_bytes;
     let protected_room = percent(target_bytes.saturating_sub(pinned), PROTECTED_PERCENT);
-    let reused = copies.iter().filter(|copy| copy.is_reused);
-    let mut protected_bytes: u64 = reused.map(unpinned).sum();
-    let (protected, unprotected): (Vec<_>, Vec<_>) = copies.into_iter().partition(|copy| {
-        let is_protected = copy.is_reused && protected_bytes <= protected_room;
-        protected_bytes -= if copy.is_reused { unpinned(copy) } else { 0 };
-        is_protected
+    let mut in_order = copies;
+    in_order.sort_by_key(|copy| copy.reuse);
+    let mut protected_bytes = 0;
+    let protected = in_order.iter().rev().take_while(|copy| {
+        protected_bytes += unpinned(copy);
+        copy.reuse > Reuse::None && protected_bytes <= protected_room
     });
-    let mut in_order = [unprotected, protected].concat();
+    let unprotected = in_order.len() - protected.count();
+    in_order[..unprotected].sort_by_key(|copy| copy.last_used);
     in_order.sort_by_key(Candidate::is_almost_pinned);
     let mut copied_bytes = 0;
     for copy in &in_order {
@@ -131,15 +133,15 @@ mod tests {
             1_u64..100,
             prop_oneof![3 => Just(0), 1 => 0_u64..150],
             0_u64..20,
-            any::<bool>(),
+            proptest::sample::select(&[Reuse::None, Reuse::InARow, Reuse::Regular]),
         );
         proptest::collection::vec(copy, 0..40).prop_map(|raw| {
-            let candidate = |(key, (bytes, pinned_bytes, last_used, is_reused))| Candidate {
+            let candidate = |(key, (bytes, pinned_bytes, last_used, reuse))| Candidate {
                 key,
                 bytes,
                 pinned_bytes: u64::min(pinned_bytes, bytes),
                 last_used,
-                is_reused,
+                reuse,
             };
             raw.into_iter().enumerate().map(candidate).collect()
         })
@@ -168,7 +170,7 @@ mod tests {
             }
             for gone in copies.iter().filter(|copy| extent(copy) == Some(Extent::Unpinned)) {
                 for kept in copies.iter().filter(|copy| extent(copy).is_none() && copy.pinned_bytes < copy.bytes) {
-                    let is_kept_for_reuse = kept.is_reused && !gone.is_reused;
+                    let is_kept_for_reuse = kept.reuse > gone.reuse;
                     let is_kept_for_pins = kept.is_almost_pinned() && !gone.is_almost_pinned();
                     prop_assert!(kept.last_used >= gone.last_used || is_kept_for_reuse || is_kept_for_pins);
                 }
@@ -178,19 +180,25 @@ mod tests {
 
     #[test]
     fn a_scan_spares_reused_copies_but_new_data_keeps_a_share() {
-        let evicted = |reused_copies| {
+        let evicted = |reused_copies, of_scan| {
             let copies = (0..100).map(|key| Candidate {
                 key,
                 bytes: 1,
                 pinned_bytes: 0,
                 last_used: key,
-                is_reused: key < reused_copies,
+                reuse: if key < reused_copies {
+                    Reuse::Regular
+                } else {
+                    of_scan
+                },
             });
             let chosen = choose(copies.collect(), 50, 0, 0);
             chosen.into_iter().map(|(key, _)| key).collect::<Vec<_>>()
         };
-        assert_eq!(evicted(40), Vec::from_iter(40..90));
-        assert_eq!(evicted(90), Vec::from_iter(0..50));
+        for of_scan in [Reuse::None, Reuse::InARow] {
+            assert_eq!(evicted(40, of_scan), Vec::from_iter(40..90));
+            assert_eq!(evicted(90, of_scan), Vec::from_iter(0..50));
+        }
     }
 
     #[test]
@@ -202,7 +210,7 @@ mod tests {
                 bytes: 100,
                 pinned_bytes,
                 last_used: key,
-                is_reused: false,
+                reuse: Reuse::None,
             });
             let chosen = choose(copies.collect(), target_bytes, u64::MAX, 100);
             chosen.into_iter().map(|(key, _)| key).collect::<Vec<_>>()

@@ -198,8 +198,7 @@ impl ReadCache {
 
     /// Records that a program has read these bytes.
     pub(crate) fn note_read(&self, datafile: DatafileId, range: Range<u64>) {
-        let saved_state =
-            |usage: &Usage| (usage.is_reused, usage.last_used_us / SAVE_USAGE_EVERY_US);
+        let saved_state = |usage: &Usage| (usage.reuse, usage.last_used_us / SAVE_USAGE_EVERY_US);
         for (key, part) in SegmentKey::split(datafile, range) {
             let changed = self
                 .index
@@ -298,7 +297,7 @@ impl ReadCache {
             let _locked = self.lock(key).write();
             let mut usage = self.usage(key).unwrap_or_default();
             usage.last_used_us = usage.last_used_us.max(used.last_used_us);
-            usage.is_reused |= used.is_reused;
+            usage.reuse = usage.reuse.max(used.reuse);
             self.write_locked(
                 key,
                 [(part.start, &bytes[at..][..index(part.end - part.start)])],
@@ -345,7 +344,7 @@ impl ReadCache {
             bytes: index.size_of(segment.blocks),
             pinned_bytes: index.size_of(pinned_blocks(*key, segment.blocks, pins)),
             last_used: segment.usage.last_used_us,
-            is_reused: segment.usage.is_reused,
+            reuse: segment.usage.reuse,
         };
         index.segments.iter().map(candidate).collect()
     }

@@ -2,6 +2,7 @@
 #![expect(deprecated, reason = "this module defines the deprecated type")]
 
 use crate::cache::eviction::{Candidate, choose, high_water, low_water};
+use crate::store::usage::Reuse;
 use qsfs_zstor::id::DatafileId;
 
 /// What eviction needs to know of a local datafile.
@@ -78,7 +79,7 @@ impl Eviction {
                 bytes: file.bytes,
                 pinned_bytes: 0,
                 last_used: file.last_used,
-                is_reused: false,
+                reuse: Reuse::None,
             });
         let chosen = choose(
             copies.collect(),

@@ -7,8 +7,19 @@ pub(crate) const BLOCK_BYTES: u64 = 16 << 10;
 /// After a pause of this many microseconds, a read in a block that was read in part counts as a second use.
 const PAUSE_US: u64 = 300_000_000;
 
-/// When a local copy was last used, and whether it is in regular use: some of its bytes were read three times, or again
-/// after a pause. Two reads in a row prove nothing, because a scan often reads the head of a file before the whole.
+/// How well the reads of a copy show that it will be needed again. Eviction protects the greatest value best.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Reuse {
+    /// No byte was read more than twice in a row. A scan often reads the head of a file before the whole.
+    #[default]
+    None,
+    /// Some bytes were read three times in a row. That may be a scan too, which runs several programs for each file.
+    InARow,
+    /// Some bytes were read again after a pause.
+    Regular,
+}
+
+/// When a local copy was last used, and how it was reused.
 ///
 /// A block counts as read when its last byte is read. So a program that reads many small files in one block, each of
 /// them once, does not make the block look reused. A small file that contains no such byte is recognised when it is
@@ -17,7 +28,9 @@ const PAUSE_US: u64 = 300_000_000;
 pub(crate) struct Usage {
     /// Time of the last use, in microseconds since the Unix epoch.
     pub(crate) last_used_us: u64,
-    pub(crate) is_reused: bool,
+    pub(crate) reuse: Reuse,
+    /// Whether the copy is from an earlier mount, and was not read since.
+    is_restored: bool,
     blocks: Vec<BlockBits>,
 }
 
@@ -42,7 +55,7 @@ impl Usage {
     }
 
     /// Returns the usage of a copy from an earlier mount. The next read of its `blocks` counts as regular use.
-    pub(crate) fn restored(last_used_us: u64, is_reused: bool, blocks: usize) -> Self {
+    pub(crate) fn restored(last_used_us: u64, reuse: Reuse, blocks: usize) -> Self {
         let all = BlockBits {
             read: u64::MAX,
             read_again: u64::MAX,
@@ -50,7 +63,8 @@ impl Usage {
         };
         Self {
             last_used_us: last_used_us.min(now_us()),
-            is_reused,
+            reuse,
+            is_restored: true,
             blocks: vec![all; blocks.div_ceil(64)],
         }
     }
@@ -58,17 +72,22 @@ impl Usage {
     /// Records that these bytes of the copy were just read.
     pub(crate) fn note_read(&mut self, range: Range<u64>) {
         let previous_us = std::mem::replace(&mut self.last_used_us, now_us());
-        let is_after_pause = self.last_used_us.saturating_sub(previous_us) >= PAUSE_US;
+        let is_after_pause = std::mem::take(&mut self.is_restored)
+            || self.last_used_us.saturating_sub(previous_us) >= PAUSE_US;
         for block in range.start / BLOCK_BYTES..range.end.div_ceil(BLOCK_BYTES) {
             let (word, bit) = position(block);
             if self.blocks.len() <= word {
                 self.blocks.resize(word + 1, BlockBits::default());
             }
             let bits = &mut self.blocks[word];
-            self.is_reused |= is_after_pause && bits.touched & bit != 0;
+            if is_after_pause && bits.touched & bit != 0 {
+                self.reuse = Reuse::Regular;
+            }
             bits.touched |= bit;
             if block < range.end / BLOCK_BYTES {
-                self.is_reused |= bits.read_again & bit != 0;
+                if bits.read_again & bit != 0 {
+                    self.reuse = self.reuse.max(Reuse::InARow);
+                }
                 bits.read_again |= bits.read & bit;
                 bits.read |= bit;
             }
@@ -113,18 +132,19 @@ mod tests {
             usage.note_read(file * 3_000..(file + 1) * 3_000);
         }
         usage.note_read(0..BLOCK_BYTES);
-        assert!(!usage.is_reused);
+        assert_eq!(usage.reuse, Reuse::None);
         usage.note_read(0..BLOCK_BYTES);
-        assert!(usage.is_reused);
+        assert_eq!(usage.reuse, Reuse::InARow);
     }
 
     #[test]
     fn a_small_file_is_reused_when_it_is_read_again_after_a_pause() {
         let mut usage = Usage::new();
-        for (offset, is_reused) in [(100, false), (BLOCK_BYTES, false), (100, true)] {
+        let reuses = [Reuse::None, Reuse::None, Reuse::Regular];
+        for (offset, reuse) in [100, BLOCK_BYTES, 100].into_iter().zip(reuses) {
             usage.last_used_us -= 2 * PAUSE_US;
             usage.note_read(offset..offset + 50);
-            assert_eq!(usage.is_reused, is_reused);
+            assert_eq!(usage.reuse, reuse);
         }
     }
 }

@@ -10,7 +10,7 @@
 //!
 //! Nothing is synced. Whatever a crash tears fails its checksum, which also covers the tag and the position.
 
-use crate::store::usage::{BLOCK_BYTES, Usage};
+use crate::store::usage::{BLOCK_BYTES, Reuse, Usage};
 use qsfs_disk::media::{Media, MediaFile, OpenMode};
 use std::io;
 use std::ops::Range;
@@ -86,11 +86,21 @@ impl SegmentFile {
 
     pub(super) fn usage(&self) -> Usage {
         let last_used_us = u64::from_le_bytes(self.field(USAGE_AT));
-        Usage::restored(last_used_us, self.field(USAGE_AT + 8) == [1], BLOCKS)
+        let reuse = match self.field(USAGE_AT + 8) {
+            [1] => Reuse::Regular,
+            [2] => Reuse::InARow,
+            _ => Reuse::None,
+        };
+        Usage::restored(last_used_us, reuse, BLOCKS)
     }
 
     pub(super) fn save_usage(&self, usage: &Usage) -> io::Result<()> {
-        let parts: [&[u8]; 2] = [&usage.last_used_us.to_le_bytes(), &[usage.is_reused.into()]];
+        let reuse = match usage.reuse {
+            Reuse::None => 0,
+            Reuse::Regular => 1,
+            Reuse::InARow => 2,
+        };
+        let parts: [&[u8]; 2] = [&usage.last_used_us.to_le_bytes(), &[reuse]];
         self.file.write_vectored_at(&parts, USAGE_AT as u64)
     }
 

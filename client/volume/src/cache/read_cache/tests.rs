@@ -1,6 +1,7 @@
 use super::segment::SEGMENT_BYTES;
 use super::*;
 use crate::store::usage::BLOCK_BYTES;
+use crate::store::usage::Reuse;
 use proptest::prelude::*;
 use qsfs_disk::media::{DiskMedia, OpenMode, SimMedia};
 use std::path::Path;
@@ -184,17 +185,21 @@ fn the_files_of_another_volume_are_removed() {
 #[test]
 fn reuse_is_remembered_across_mounts() {
     let media = SimMedia::new();
-    let is_reused = |cache: &ReadCache| {
+    let reuse = |cache: &ReadCache| {
         while cache.load_next() {}
-        cache.candidates(&PinnedRanges::default())[0].is_reused
+        cache.candidates(&PinnedRanges::default())[0].reuse
     };
     let cache = open(&media, VOLUME);
     put(&cache, DATAFILE, 0..BLOCK_BYTES);
     cache.note_read(DATAFILE, 0..BLOCK_BYTES);
+    assert_eq!(reuse(&open(&media, VOLUME)), Reuse::None);
+    for _ in 0..2 {
+        cache.note_read(DATAFILE, 0..BLOCK_BYTES);
+    }
     let cache = open(&media, VOLUME);
-    assert!(!is_reused(&cache));
+    assert_eq!(reuse(&cache), Reuse::InARow);
     cache.note_read(DATAFILE, 0..BLOCK_BYTES);
-    assert!(is_reused(&open(&media, VOLUME)));
+    assert_eq!(reuse(&open(&media, VOLUME)), Reuse::Regular);
 }
 
 /// Prints what the index costs for caches of 0.1 and 1 TB. The cost depends only on the number of segments, so each

@@ -3,7 +3,7 @@
 use super::*;
 use crate::cache::LOADED_AT_START;
 use crate::control::{KeepRule, SnapshotAction};
-use crate::store::usage::now_us;
+use crate::store::usage::{Reuse, now_us};
 use qsfs_fs::filesystem::Caller;
 use qsfs_fs::store_api::DataExtent;
 
@@ -68,6 +68,28 @@ fn extents_of(session: &Session, name: &str) -> Vec<qsfs_fs::namespace::FileExte
         .namespace()
         .extents(file.ino, 0, u64::MAX, usize::MAX)
         .unwrap()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_scan_that_reads_each_file_three_times_spares_what_was_used_on_two_days() {
+    let names = ["a", "b", "c", "d", "e", "f", "g", "h"];
+    let files: Vec<_> = [("daily", 2)]
+        .into_iter()
+        .chain(names.map(|name| (name, 4)))
+        .collect();
+    let (cluster, temp) = cluster_with(&files).await;
+    let yesterday = follower(&cluster, temp.path(), 20).await;
+    fetches(&yesterday, "daily", &contents(2, 2 * MIB)).await;
+    kill(yesterday).await;
+    let today = follower(&cluster, temp.path(), 20).await;
+    assert!(!fetches(&today, "daily", &contents(2, 2 * MIB)).await);
+    let scanned = contents(4, 4 * MIB);
+    for name in names.iter().flat_map(|name| [name; 3]) {
+        fetches(&today, name, &scanned).await;
+    }
+    assert!(missing_bytes(&today, "a") > 0);
+    assert_eq!(missing_bytes(&today, "daily"), 0);
+    today.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -301,7 +323,8 @@ async fn moved_data_keeps_its_usage() {
     let read_cache = reader.cache().read_cache().unwrap();
     let before = read_cache.usage_at(source.datafile, source.offset).unwrap();
     let after = read_cache.usage_at(copy.datafile, copy.offset).unwrap();
-    assert!(after.is_reused && after.last_used_us <= before.last_used_us);
+    assert_eq!(after.reuse, Reuse::InARow);
+    assert!(after.last_used_us <= before.last_used_us);
     reader.stop().await;
 }
 
