@@ -17,12 +17,14 @@ pub const NEAR_BYTES: u64 = 8 << 20;
 /// The same distance until read-ahead has begun. It keeps a few seeks from adding up to a sequence.
 const UNPROVEN_NEAR_BYTES: u64 = 3 << 20;
 /// The kernel's own read-ahead, for each open file. More would read cached files a little faster, but a program that
-/// wants one MiB would then fetch four or more.
+/// wants one MiB and announces sequential reads would then fetch more than three.
 #[doc(hidden)]
-pub const KERNEL_READ_AHEAD_BYTES: u64 = 512 << 10;
-/// The first bytes prove nothing: the kernel is up to twice its read-ahead before a program that may only want the
-/// first MiB, as a media server does when it scans a library.
-const UNPROVEN_BYTES: u64 = (1 << 20) + 2 * KERNEL_READ_AHEAD_BYTES;
+pub const KERNEL_READ_AHEAD_BYTES: u64 = 384 << 10;
+/// The kernel doubles its read-ahead for a program that announces sequential reads with `posix_fadvise`.
+const ADVISED_READ_AHEAD_BYTES: u64 = 2 * KERNEL_READ_AHEAD_BYTES;
+/// What a program reads of a file that it only samples, as a media server does when it scans a library. The first bytes
+/// prove nothing, because the kernel is up to twice its read-ahead before such a program.
+const SAMPLED_BYTES: u64 = 1 << 20;
 /// Further bytes that must be read in sequence before anything is read ahead. From there on, the read-ahead grows with
 /// the square of the bytes read: reading only the beginning of a file costs little, and a long read soon uses all
 /// locations.
@@ -39,6 +41,8 @@ pub struct SequentialReads {
     read_end: u64,
     /// Bytes that were read in sequence.
     read_bytes: u64,
+    /// Length of the longest read. It shows how far the kernel reads ahead.
+    longest_bytes: u64,
     /// End of the range that was already requested as read-ahead.
     ahead_end: u64,
     position: Option<Arc<ReaderPosition>>,
@@ -59,6 +63,7 @@ impl SequentialReads {
         }
         self.read_start = self.read_start.min(read.start);
         self.read_end = self.read_end.max(read.end);
+        self.longest_bytes = self.longest_bytes.max(read.end - read.start);
         // Bytes that are read again prove nothing.
         let covered_bytes = self.read_end - self.read_start;
         self.read_bytes = covered_bytes.min(self.read_bytes + (read.end - read.start));
@@ -68,7 +73,9 @@ impl SequentialReads {
             return None;
         };
         position.advance(read.start, now);
-        let proven_bytes = self.read_bytes.saturating_sub(UNPROVEN_BYTES);
+        let kernel_bytes =
+            (self.longest_bytes).clamp(KERNEL_READ_AHEAD_BYTES, ADVISED_READ_AHEAD_BYTES);
+        let proven_bytes = (self.read_bytes).saturating_sub(SAMPLED_BYTES + 2 * kernel_bytes);
         let window = (proven_bytes / PROOF_BYTES).saturating_mul(self.read_bytes);
         let window = window.min(READ_AHEAD_BYTES_MAX);
         let ahead = self.read_end.max(self.ahead_end)..self.read_end.saturating_add(window);
@@ -114,7 +121,7 @@ mod tests {
         let mut requested = None::<u64>;
         for start in (0..1_000).map(|index| index * READ) {
             if let Some((_, ahead)) = reads.note(start..start + READ, Instant::now()) {
-                assert!(start + READ >= UNPROVEN_BYTES + PROOF_BYTES);
+                assert!(start + READ >= SAMPLED_BYTES + 2 * KERNEL_READ_AHEAD_BYTES + PROOF_BYTES);
                 assert_eq!(ahead.start, requested.unwrap_or(start + READ));
                 assert!(ahead.end - (start + READ) <= READ_AHEAD_BYTES_MAX);
                 requested = Some(ahead.end);
@@ -142,6 +149,17 @@ mod tests {
         assert!(!reads_ahead([0, 1].repeat(10), 0..0));
         assert!(reads_ahead([41, 40, 42], 0..0));
         assert!(reads_ahead(0..23, 2..22));
+    }
+
+    #[test]
+    fn the_longer_read_ahead_of_the_kernel_after_an_advice_proves_nothing() {
+        let (mut reads, mut end) = (SequentialReads::default(), 0);
+        // The kernel's requests while a program reads one MiB in steps of 4 KiB, and the one that would follow.
+        let is_read_ahead = [16, 64, 128, 256, 512, 768, 768, 768].map(|kib| {
+            end += kib << 10;
+            u8::from(reads.note(end - (kib << 10)..end, Instant::now()).is_some())
+        });
+        assert_eq!(is_read_ahead, [0, 0, 0, 0, 0, 0, 0, 1]);
     }
 
     #[test]

@@ -47,11 +47,11 @@ fn requests(mount: &ClientMachine) -> BTreeMap<String, u32> {
     metrics(mount).lines().filter_map(parse).collect()
 }
 
-/// The kernel's own read-ahead once counted as proof that the program reads the whole film.
+/// The kernel's own read-ahead once counted as proof that the program reads the whole film. It is twice as long for a
+/// program that announces sequential reads, as `cat` and many players do.
 #[test]
 fn a_scan_of_the_first_mib_of_each_film_fetches_at_most_three_times_as_much() {
     const FILMS: u64 = 8;
-    const READS: u64 = 32;
     let Some(cluster) = start() else { return };
     let mount = ClientMachine::mount(&cluster, 1, &[]);
     // With this size, the films begin at all kinds of places within pieces.
@@ -62,24 +62,31 @@ fn a_scan_of_the_first_mib_of_each_film_fetches_at_most_three_times_as_much() {
     );
     on(&cluster, "sync", &mount);
     let dir = mount.dir.to_string_lossy();
-    cluster.qsfs(&["cache", "evict", "--all", &dir]).ok();
     let fetched_bytes = || -> u64 {
         let name = r#"qsfs_transferred_bytes_total{direction="read",service="shards"} "#;
         let count = |line: &str| line.strip_prefix(name)?.parse().ok();
         metrics(&mount).lines().find_map(count).unwrap_or(0)
     };
-    let before = fetched_bytes();
-    let read =
-        format!("dd if=$film iflag=nocache count=0; dd if=$film of=/dev/null bs=32k count={READS}");
-    shell(
-        &mount.dir,
-        &format!("for film in 3 1 4 7 5 2 8 6; do {read}; done"),
-    );
-    let (fetched, read) = (fetched_bytes() - before, FILMS * READS * (32 << 10));
-    assert!(
-        (read..=3 * read).contains(&fetched),
-        "{fetched} bytes were fetched for {read}"
-    );
+    let mut ratios = Vec::new();
+    for advice in ["NORMAL", "SEQUENTIAL"] {
+        for read_kib in [4, 32, 128, 1_024] {
+            cluster.qsfs(&["cache", "evict", "--all", &dir]).ok();
+            let before = fetched_bytes();
+            let scan = format!(
+                "import os
+for film in \"31475286\":
+    file = os.open(film, os.O_RDONLY)
+    os.posix_fadvise(file, 0, 0, os.POSIX_FADV_DONTNEED)
+    os.posix_fadvise(file, 0, 0, os.POSIX_FADV_{advice})
+    for _ in range(1024 // {read_kib}): os.read(file, {read_kib} << 10)"
+            );
+            shell(&mount.dir, &format!("python3 -c '{scan}'"));
+            let (fetched, read) = (fetched_bytes() - before, FILMS << 20);
+            println!("{advice}, {read_kib} KiB: {fetched} bytes were fetched for {read}");
+            ratios.push(fetched as f64 / read as f64);
+        }
+    }
+    assert!(ratios.iter().all(|ratio| (1.0..=3.0).contains(ratio)));
 }
 
 #[test]

@@ -3,7 +3,6 @@
 use super::snapshots::MARKER_CONTENT;
 use super::{Caller, FileSystem, FsError};
 use crate::namespace::{Action, DatedInode, FILE_BYTES_MAX, FileExtent, Ino};
-use crate::read_ahead::KERNEL_READ_AHEAD_BYTES;
 use crate::read_ahead::tree::FileRead;
 use crate::store_api::{Store, StoreError};
 use bytes::Bytes;
@@ -22,7 +21,7 @@ const FETCH_BYTES_MAX: u32 = 1 << 20;
 const SAMPLED_FILE_BYTES_MIN: u64 = 8 << 20;
 /// The lengths of the kernel's read-ahead that may be samples. Smaller reads would need too many round trips until they
 /// prove to be sequential.
-const SAMPLE_BYTES: RangeInclusive<u64> = 128 << 10..=KERNEL_READ_AHEAD_BYTES;
+const SAMPLE_BYTES: RangeInclusive<u64> = 128 << 10..=FETCH_BYTES_MAX as u64;
 /// Maximum time that a read waits to learn the new location of data that compaction has moved.
 const MOVE_WAIT_MAX: Duration = Duration::from_secs(10);
 /// Time between two attempts to read moved data.
