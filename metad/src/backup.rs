@@ -23,7 +23,7 @@ use qsfs_disk::media::DiskMedia;
 use qsfs_proto::api::Secret;
 use qsfs_proto::ca::CertificateAuthority;
 use qsfs_proto::clock;
-use qsfs_proto::ticks::next_tick;
+use qsfs_proto::ticks::next_idle_tick;
 use qsfs_zstor::id::ClusterId;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -36,8 +36,6 @@ use tokio_util::sync::CancellationToken;
 pub const KEPT: usize = 24;
 /// Time between two backups.
 pub const INTERVAL: Duration = Duration::from_secs(3_600);
-/// How often a running node checks for a request.
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Longest wait for a running node to write a backup.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(120);
 /// File in the backup directory that requests a backup.
@@ -311,7 +309,7 @@ pub(crate) async fn run(
         tell(state.clone(), disk_room(&data));
         let before_ms = clock::now_ms();
         tokio::select! {
-            () = next_tick(POLL_INTERVAL) => {}
+            () = next_idle_tick() => {}
             () = stop.cancelled() => return,
         }
         let request = folder(&data).join(REQUEST);

@@ -53,21 +53,14 @@ use qsfs_proto::api::ProcessReport;
 use qsfs_proto::ca::CertificateAuthority;
 use qsfs_proto::clock::millis;
 use qsfs_proto::identity::{Identity, LiveIdentity};
-use qsfs_proto::ticks::next_tick;
+use qsfs_proto::ticks::next_idle_tick;
 use service::watch::{WatchLimits, Watchers};
 use service::{Service, certificates};
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
-
-/// How often the watch for corruption is renewed, in case a snapshot has replaced the state.
-const ROT_WATCH_INTERVAL: Duration = Duration::from_secs(1);
-
-/// How often the report of the node takes over what the rest of the process says about itself.
-const PROCESS_REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Runs the node of a data directory until `shutdown`.
 pub(crate) async fn run(
@@ -206,7 +199,7 @@ fn own_process() -> ProcessReport {
 /// Passes on changes of the report of this process, such as a failing webhook. Runs until it is dropped.
 async fn report_process(network: Network) {
     loop {
-        next_tick(PROCESS_REPORT_INTERVAL).await;
+        next_idle_tick().await;
         network.update_own_info(|info| info.process = own_process());
     }
 }
@@ -428,7 +421,8 @@ async fn wait_until_corrupt(machine: &StateMachine) -> String {
         tokio::select! {
             biased;
             _ = has_rot.wait_for(|has_rot| *has_rot) => {}
-            () = next_tick(ROT_WATCH_INTERVAL) => {}
+            // A snapshot may have replaced the state, and with it the watch.
+            () = next_idle_tick() => {}
         }
     }
 }

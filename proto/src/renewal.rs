@@ -38,7 +38,7 @@ const RETRY_SHARE_MAX: u32 = 40;
 /// Longest pause after a failure, whatever the lifetime.
 const RETRY_MAX: Duration = Duration::from_secs(3_600);
 /// Longest time between two checks. An operator may have renewed the certificate, and the clock may have changed.
-const CHECK_INTERVAL_MAX: Duration = Duration::from_secs(5);
+const CHECK_INTERVAL_MAX: Duration = Duration::from_secs(6);
 /// Deadline for a signature, with all attempts of the client.
 const SIGN_DEADLINE: Duration = Duration::from_secs(60);
 
@@ -235,8 +235,12 @@ impl Renewal {
                 pause = self.step(&renewed) => pause,
                 () = stop.cancelled() => return,
             };
+            let pause = match pause < CHECK_INTERVAL_MAX {
+                true => tokio::time::sleep(pause),
+                false => crate::ticks::next_tick(pause),
+            };
             tokio::select! {
-                () = tokio::time::sleep(pause) => {}
+                () = pause => {}
                 () = stop.cancelled() => return,
             }
         }

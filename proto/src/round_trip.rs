@@ -5,6 +5,7 @@
 //! answer, and for TCP to repeat a lost packet twice. The longest recent round trip counts, so that the allowance rises
 //! as fast as a router's queue fills.
 
+use crate::ticks::round_up;
 use std::pin::pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -126,7 +127,7 @@ pub(crate) async fn until<T>(
 ) -> Option<T> {
     let mut future = pin!(future);
     loop {
-        match timeout_at(deadline(), &mut future).await {
+        match timeout_at(round_up(deadline()), &mut future).await {
             Ok(output) => return Some(output),
             Err(_) if deadline() <= Instant::now() => return None,
             Err(_) => {}

@@ -98,7 +98,7 @@ pub const STREAMS_MAX: u32 = 256;
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(2);
 /// Silence after which either side sends an HTTP/2 ping. The ping also keeps the connection in the table of a NAT
 /// router.
-pub(crate) const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
+pub(crate) const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(20);
 /// Time without an answer to a ping after which a connection is closed. On a slow link a ping may wait long behind a
 /// large message. Calls and sessions notice a dead connection much sooner by their own deadlines.
 pub(crate) const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(40);

@@ -10,6 +10,10 @@ use std::time::{Duration, Instant};
 /// Width of a slot on the second level of tokio's timer wheel.
 const SLOT_MS: u64 = 64;
 
+/// Period of the checks that go on while a process is idle. A single one with a shorter period would double its
+/// wake-ups, and longer periods should be multiples of this one.
+const IDLE_PERIOD: Duration = Duration::from_secs(2);
+
 static ORIGIN: OnceLock<Instant> = OnceLock::new();
 
 /// Starts the common ticks. Call it right before the runtime is built, because the timer wheel counts from then.
@@ -25,6 +29,25 @@ pub fn next_tick(period: Duration) -> tokio::time::Sleep {
             tokio::time::sleep_until((*origin + tick_after(origin.elapsed(), period)).into())
         }
         None => tokio::time::sleep(period),
+    }
+}
+
+/// Waits for the next of the ticks that an idle process has anyway. They are about two seconds apart.
+#[doc(hidden)]
+pub fn next_idle_tick() -> tokio::time::Sleep {
+    next_tick(IDLE_PERIOD)
+}
+
+/// Delays a deadline that is more than a second away by up to 64 ms, to the border of a slot.
+#[doc(hidden)]
+pub fn round_up(deadline: tokio::time::Instant) -> tokio::time::Instant {
+    let is_far = || deadline > tokio::time::Instant::now() + Duration::from_secs(1);
+    match ORIGIN.get().filter(|_| is_far()) {
+        Some(origin) => {
+            let since_origin = deadline.into_std().saturating_duration_since(*origin);
+            (*origin + tick_after(since_origin, Duration::from_millis(SLOT_MS))).into()
+        }
+        None => deadline,
     }
 }
 

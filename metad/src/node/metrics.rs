@@ -10,7 +10,7 @@ use qsfs_proto::ticks::next_tick;
 use std::sync::Arc;
 use std::time::Duration;
 
-const REFRESH_EVERY: Duration = Duration::from_secs(5);
+const REFRESH_EVERY: Duration = Duration::from_secs(4);
 
 /// Updates the gauges periodically. Runs until it is dropped.
 pub(super) async fn run(service: Arc<Service>, network: Network, own: PeerIdentity) {

@@ -26,7 +26,7 @@ use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use parking_lot::Mutex;
 use qsfs_proto::round_trip::{RecentPeak, allowance_for};
-use qsfs_proto::ticks::next_tick;
+use qsfs_proto::ticks::next_idle_tick;
 use qsfs_zstor::id::MetadId;
 use rand::Rng as _;
 use std::collections::{BTreeMap, BTreeSet};
@@ -36,8 +36,6 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 
-/// Time between two checks on a leader or a learner. A change of the role ends the pause.
-const REST: Duration = Duration::from_secs(1);
 /// How often a silent leader is checked.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// openraft announces a change just before it updates the metrics that a check reads.
@@ -330,8 +328,9 @@ impl Elections {
                 }
                 let silent = self.silence();
                 let Some(voter_view) = self.voter_view() else {
+                    // A change of the role ends this pause.
                     failed = 0;
-                    pause = next_tick(REST);
+                    pause = next_idle_tick();
                     continue;
                 };
                 if !voter_view.others.is_empty() && silent < PROBE_AFTER {

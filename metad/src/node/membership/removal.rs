@@ -12,15 +12,13 @@ use crate::node::Core;
 use crate::node::elections::election::LeaderContact;
 use parking_lot::Mutex;
 use qsfs_proto::raft::RaftCallError;
-use qsfs_proto::ticks::next_tick;
+use qsfs_proto::ticks::next_idle_tick;
 use qsfs_zstor::id::MetadId;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// How often the node checks for its removal.
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Silence after which removal notices are believed. A leader sends every 300 ms, and a new one is elected within a
 /// second or two.
 const LEADER_SILENCE: Duration = Duration::from_secs(5);
@@ -62,7 +60,7 @@ impl RemovalNotices {
 /// Returns when this node is certain to have been removed.
 pub(crate) async fn wait_until_removed(core: &Core, leader_contact: &LeaderContact, own: MetadId) {
     loop {
-        next_tick(POLL_INTERVAL).await;
+        next_idle_tick().await;
         if leader_contact.silence() < LEADER_SILENCE {
             continue;
         }

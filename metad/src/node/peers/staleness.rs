@@ -13,7 +13,7 @@ use super::node_info::{NodeInfo, cluster_level};
 use crate::node::consensus::Consensus;
 use bytes::Bytes;
 use parking_lot::Mutex;
-use qsfs_proto::ticks::next_tick;
+use qsfs_proto::ticks::{next_idle_tick, next_tick};
 use qsfs_zstor::id::MetadId;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
@@ -25,7 +25,7 @@ use tokio_util::sync::CancellationToken;
 const INTERVAL: Duration = Duration::from_secs(5);
 /// Age at which a report is sent again, with the current clock and free space. The leader keeps it for 30 seconds.
 const REPORT_AGAIN_AFTER: Duration = Duration::from_secs(12);
-/// Time between two checks whether a request is due.
+/// Time between two checks whether a request is due, except on an idle node.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Longest wait for an answer on a fast network, and for its index to be applied.
 const TIMEOUT: Duration = Duration::from_secs(3);
@@ -80,6 +80,9 @@ pub(crate) async fn run(
     let mut last: Option<(Instant, (u64, Option<u64>), NodeInfo)> = None;
     // When this node sent the report that the leader has now.
     let mut reported: Option<Instant> = None;
+    let mut server = consensus.raft().server_metrics();
+    // When the leader or the members last changed. The reports that follow decide the feature level.
+    let mut changed = Instant::now();
     loop {
         if consensus.leads() {
             update_from_members(&consensus, &network);
@@ -93,8 +96,8 @@ pub(crate) async fn run(
         last.take_if(|(_, told, report)| *told != (term, leader) || *report != info);
         // The requests also measure the round trip, from which this node derives how long the leader may be silent.
         let in_doubt = leader.is_some_and(|id| network.round_trip(MetadId(id)).is_in_doubt());
-        let is_current = (last.as_ref()).is_some_and(|(asked, ..)| asked.elapsed() < INTERVAL);
-        if in_doubt || !is_current {
+        let is_current = |(asked, ..): &(Instant, _, _)| asked.elapsed() < INTERVAL;
+        if in_doubt || !last.as_ref().is_some_and(is_current) {
             let kept = reported.take();
             let kept = kept.filter(|at| last.is_some() && at.elapsed() < REPORT_AGAIN_AFTER);
             let answer = commit_index_of(leader, kept.is_none(), &consensus, &network).await;
@@ -108,8 +111,15 @@ pub(crate) async fn run(
                 }
             }
         }
+        let is_idle =
+            last.as_ref().is_some_and(is_current) && !in_doubt && changed.elapsed() >= INTERVAL;
+        let pause = match is_idle {
+            true => next_idle_tick(),
+            false => next_tick(CHECK_INTERVAL),
+        };
         tokio::select! {
-            () = next_tick(CHECK_INTERVAL) => {}
+            () = pause => {}
+            Ok(()) = server.changed(), if is_idle => changed = Instant::now(),
             () = stop.cancelled() => return,
         }
     }

@@ -7,19 +7,16 @@ use futures::{StreamExt, stream};
 use qsfs_proto::agent_probe::AgentProbe;
 use qsfs_proto::api::Backend;
 use qsfs_proto::identity::LiveIdentity;
-use qsfs_proto::ticks::next_tick;
+use qsfs_proto::ticks::next_idle_tick;
 use qsfs_proto::tls::client_config;
 use qsfs_zdb::client::{ClientConfig, Password, ZdbClient};
 use std::sync::Arc;
-use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
-/// Time between two rounds.
-const INTERVAL: Duration = Duration::from_secs(1);
 /// Number of addresses tried in parallel.
 const CONCURRENCY: usize = 32;
 
-/// Tries the addresses every [`INTERVAL`] until `stop`. Does nothing while the node does not lead.
+/// Tries the addresses every two seconds until `stop`. Does nothing while the node does not lead.
 pub(crate) async fn run(
     memory: Arc<LeaderMemory>,
     identity: LiveIdentity,
@@ -34,7 +31,7 @@ pub(crate) async fn run(
     };
     loop {
         tokio::select! {
-            () = next_tick(INTERVAL) => {}
+            () = next_idle_tick() => {}
             () = stop.cancelled() => return,
         }
         let Some(accused) = memory.with_term(accused) else {

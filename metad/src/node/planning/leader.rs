@@ -20,8 +20,10 @@ use crate::state::command::Command;
 use crate::state::kv::KvError;
 use crate::state_machine::{StateMachine, StateMachineError};
 use qsfs_proto::api::{AgentOrder, Mutation, RepairChange};
+use qsfs_proto::ticks::round_up;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 
 /// Events within this time share one plan.
@@ -195,15 +197,20 @@ async fn lead(
         let wait = wake_at_ms.map_or(IDLE, |at_ms| {
             Duration::from_millis(at_ms.saturating_sub(consensus.now_ms())).min(IDLE)
         });
+        let event = async {
+            tokio::select! {
+                _ = applied.changed() => {}
+                () = memory.wait_for_replan() => {}
+                _ = server.changed() => {}
+                _ = replication.changed(), if joining => {}
+            }
+            tokio::time::sleep(COALESCE).await;
+        };
         tokio::select! {
-            _ = applied.changed() => {}
-            () = memory.wait_for_replan() => {}
-            _ = server.changed() => {}
-            _ = replication.changed(), if joining => {}
-            () = tokio::time::sleep(wait) => {}
+            () = event => {}
+            () = sleep_until(round_up(Instant::now() + wait + COALESCE)) => {}
             () = stop.cancelled() => return,
         }
-        tokio::time::sleep(COALESCE).await;
         let now = server.borrow_and_update().clone();
         if now.current_leader != Some(now.id) || now.vote.leader_id().term != term {
             return;

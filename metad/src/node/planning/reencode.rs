@@ -19,7 +19,7 @@ use crate::plan::index::PAGE;
 use crate::state::command::Command;
 use qsfs_proto::api::{AgentOrder, AgentReport, Backend, Volume};
 use qsfs_proto::backoff::Backoff;
-use qsfs_proto::ticks::next_tick;
+use qsfs_proto::ticks::next_idle_tick;
 use qsfs_zstor::codec::Stripe;
 use qsfs_zstor::id::{AgentId, BackendId, DatafileId, Salt, ShardHash, VolumeId};
 use qsfs_zstor::random::os_rng;
@@ -58,7 +58,7 @@ impl Reencoder {
     /// Re-encodes one datafile after another while this node leads. Runs until it is dropped.
     pub(crate) async fn run(self) {
         loop {
-            next_tick(LOOK_EVERY).await;
+            next_idle_tick().await;
             let volumes = self.memory.with_term(|term| {
                 let ids = term.index.volumes().map(|volume| volume.id);
                 ids.filter(|id| term.index.health(*id).to_reencode > 0)

@@ -3,10 +3,7 @@
 use crate::node::consensus::Consensus;
 use crate::state::command::Command;
 use crate::state::kv::KvError;
-use std::time::Duration;
-
-/// Pause after a round in which nothing was committed. States are at least this far apart.
-const IDLE: Duration = Duration::from_secs(1);
+use qsfs_proto::ticks::next_idle_tick;
 
 fn due_commands(consensus: &Consensus) -> Result<Vec<Command>, KvError> {
     let now_ms = consensus.now_ms();
@@ -56,7 +53,7 @@ pub(super) async fn run(consensus: &Consensus) {
             }
         }
         if !has_advanced {
-            tokio::time::sleep(IDLE).await;
+            next_idle_tick().await;
         }
     }
 }

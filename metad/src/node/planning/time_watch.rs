@@ -6,11 +6,9 @@ use crate::node::consensus::majority_clock::TOLERANCE_MS;
 use crate::state::command::Command;
 use qsfs_proto::clock::format_utc;
 use qsfs_proto::internal::ClusterClock;
-use qsfs_proto::ticks::next_tick;
+use qsfs_proto::ticks::next_idle_tick;
 use std::time::Duration;
 use tokio::time::Instant;
-
-const LOOK_EVERY: Duration = Duration::from_secs(1);
 
 /// How leader time is wrong.
 #[derive(Debug, Clone, Copy)]
@@ -59,7 +57,7 @@ pub(super) async fn until_wrong(consensus: &Consensus, mut was_certain: bool) ->
                 }
             }
         }
-        next_tick(LOOK_EVERY).await;
+        next_idle_tick().await;
     }
 }
 

@@ -24,7 +24,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// Time between two rounds of probes.
-const PROBE_EVERY: Duration = Duration::from_secs(5);
+const PROBE_EVERY: Duration = Duration::from_secs(4);
 const PROBES_AT_ONCE: usize = 32;
 /// An older report of an agent does not count. Agents report every three seconds.
 const REPORT_AGE_MAX_MS: u64 = 10_000;

@@ -1,7 +1,7 @@
 //! The file `log/reached`: the newest durable entry of the log and the newest entry known to be committed.
 //!
 //! ```text
-//! append, sync ... after a second without appends, or every five seconds ... store the newest durable entry
+//! append, sync ... 1 to 3 s after the last append, or every five seconds ... store the newest durable entry
 //! truncate:        lower the stored end, then truncate the log
 //! open:            the log ends before the stored end -> damage
 //! ```
@@ -24,6 +24,7 @@ use crate::environment::{self, BlockingPool};
 use crate::raft::LogId;
 use parking_lot::Mutex;
 use qsfs_disk::media::Media;
+use qsfs_proto::ticks::next_idle_tick;
 use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
@@ -155,6 +156,10 @@ pub(super) async fn keep_updated(
     let mut failing = false;
     loop {
         let mut newest = durable.end();
+        if stored == Some((newest, *committed.lock())) && log.strong_count() > 0 {
+            next_idle_tick().await;
+            continue;
+        }
         for _ in 0..TIMES_MAX {
             sleep(QUIET).await;
             let before = std::mem::replace(&mut newest, durable.end());

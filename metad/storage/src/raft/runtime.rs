@@ -21,8 +21,6 @@ const NETWORK_TIMEOUT: Duration = Duration::from_secs(900);
 /// Only openraft's timer waits until a certain time. If it waits longer than this, the service has replaced it, and
 /// its only job is to make a leader step down that is no member any more.
 const SLOW_TICK_MIN: Duration = Duration::from_millis(400);
-/// The period that such a timer gets.
-const SLOW_TICK: Duration = Duration::from_millis(500);
 
 /// tokio with the differences that the module describes.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -78,7 +76,7 @@ impl AsyncRuntime for Runtime {
 
     fn sleep_until(deadline: Self::Instant) -> Self::Sleep {
         match deadline > TokioInstant::now() + SLOW_TICK_MIN {
-            true => qsfs_proto::ticks::next_tick(SLOW_TICK),
+            true => qsfs_proto::ticks::next_idle_tick(),
             false => TokioRuntime::sleep_until(deadline),
         }
     }
