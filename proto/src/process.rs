@@ -7,7 +7,7 @@ use std::time::Duration;
 /// Time between two reports of a mount that is in use.
 pub const REPORT_INTERVAL: Duration = Duration::from_secs(2);
 /// Time between two reports of an agent. From the answer, the agent learns of fenced clients, and that the leader runs.
-pub const AGENT_REPORT_INTERVAL: Duration = Duration::from_secs(3);
+pub const AGENT_REPORT_INTERVAL: Duration = Duration::from_secs(4);
 
 static OWN: LazyLock<Mutex<ProcessReport>> = LazyLock::new(|| Mutex::new(kernel_facts()));
 static VERSION: OnceLock<&'static str> = OnceLock::new();

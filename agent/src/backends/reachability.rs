@@ -183,7 +183,7 @@ impl ReachabilityChecker {
                 })
             });
             *self.found.lock() = known.collect();
-            next_tick(Duration::from_millis(settings.heartbeat_ms.max(50))).await;
+            next_tick(Duration::from_millis(settings.heartbeat_ms.max(50)) * 2).await;
         }
     }
 }

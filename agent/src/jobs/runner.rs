@@ -16,7 +16,7 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 /// Time between two checks for fetched data that is no longer needed.
-const TIDY_EVERY: Duration = Duration::from_secs(5);
+const TIDY_EVERY: Duration = Duration::from_secs(4);
 
 /// Task that handles the events of the session.
 pub(crate) struct JobRunner {

@@ -12,7 +12,7 @@ use qsfs_proto::backoff::Backoff;
 use qsfs_proto::client::MetadClient;
 use qsfs_proto::internal::{StorageClaim, StorageKind};
 use qsfs_proto::process::AGENT_REPORT_INTERVAL;
-use qsfs_proto::ticks::next_tick;
+use qsfs_proto::ticks::{next_idle_tick, next_tick};
 use qsfs_zstor::id::{BackendId, VolumeId};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -203,7 +203,11 @@ impl StorageLimits {
         };
         let measuring = async {
             loop {
-                next_tick(MEASURE_EVERY).await;
+                let has_limits = !self.limits.lock().is_empty();
+                match has_limits {
+                    true => next_tick(MEASURE_EVERY).await,
+                    false => next_idle_tick().await,
+                }
                 let volumes: Vec<_> = self.limits.lock().keys().copied().collect();
                 for volume in volumes {
                     let backends = self.backends.backend_ids().into_iter();

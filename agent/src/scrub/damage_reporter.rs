@@ -33,7 +33,7 @@ pub(crate) struct DamageReporter {
 }
 
 impl DamageReporter {
-    /// Checks all backends once per heartbeat until shutdown.
+    /// Checks all backends every two heartbeats until shutdown.
     pub(crate) async fn run(self) {
         let mut reported: BTreeSet<(BackendId, DamagedPiece)> = BTreeSet::new();
         let shutdown = self.shutdown.clone();
@@ -45,7 +45,7 @@ impl DamageReporter {
                 .map_or(1_000, |settings| settings.heartbeat_ms.max(50));
             tokio::select! {
                 () = shutdown.cancelled() => return,
-                () = next_tick(Duration::from_millis(pause_ms)) => {}
+                () = next_tick(Duration::from_millis(pause_ms) * 2) => {}
             }
             for (backend, store) in &self.stores {
                 let mut news: Vec<DamagedPiece> = store.damaged().await;

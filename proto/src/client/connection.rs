@@ -9,8 +9,10 @@ use crate::call_stream::{CallStream, NumberedReply};
 use crate::channel::{VersionedChannel, versioned};
 use crate::client::MUTATIONS_IN_FLIGHT_MAX;
 use crate::connector::{Connection, Connector};
+use crate::process::AGENT_REPORT_INTERVAL;
 use crate::round_trip::sleep_until_moving;
 use crate::server::MESSAGE_BYTES_MAX;
+use crate::ticks::next_tick;
 use crate::wire::pb::metad_client::MetadClient as Stub;
 use crate::wire::pb::mutate_reply::Kind;
 use crate::wire::{pb, status_with};
@@ -89,8 +91,8 @@ impl NodeConnection {
     }
 }
 
-/// Returns when the connection `open` has proven dead; the next call then gets another connection. The checks begin
-/// after the time `quiet`.
+/// Returns when the connection `open` has proven dead; the next call then gets another connection. A connection is
+/// suspected after a silence of `quiet`.
 pub(super) async fn until_replaced(
     node: &NodeConnector,
     open: &Connection<NodeConnection>,
@@ -98,7 +100,8 @@ pub(super) async fn until_replaced(
 ) {
     let address_lost = async {
         loop {
-            sleep(quiet).await;
+            // The checks of an agent's session share the wake-ups of its reports.
+            next_tick(quiet.min(AGENT_REPORT_INTERVAL)).await;
             if open.has_lost_address() {
                 return;
             }
