@@ -17,6 +17,7 @@ use parking_lot::Mutex;
 use qsfs_proto::api::{Applied, ClientReport, MetadError, Mutation, Secret};
 use qsfs_proto::backoff::Backoff;
 use qsfs_proto::key_proof;
+use qsfs_proto::ticks::sleep_at_most;
 use qsfs_zstor::id::{ClientId, Epoch, VolumeId};
 use qsfs_zstor::key::VolumeKey;
 use std::sync::Arc;
@@ -329,13 +330,14 @@ pub async fn keep<F>(
                 Refused::Later => {}
             }
         }
+        // Limits how often requested renewals reach metad.
+        let earliest = Instant::now() + RENEW_MIN;
         tokio::select! {
             () = cancelled.cancelled() => return,
-            () = tokio::time::sleep(pause) => {}
-            // Limits how often requested renewals reach metad.
+            () = sleep_at_most(pause) => {}
             () = async {
-                tokio::time::sleep(RENEW_MIN).await;
                 lease.epoch.0.wanted.notified().await;
+                tokio::time::sleep_until(earliest).await;
             } => {}
         }
     }

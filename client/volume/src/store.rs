@@ -72,7 +72,7 @@ pub use crate::compat::store::*;
 pub const WRITER_WAIT_MAX: Duration = qsfs_shared::internal::DISK_PATIENCE;
 
 /// When the store seals and syncs its datafiles.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct StoreSettings {
     /// Size at which a data datafile is sealed.
     pub datafile_bytes: u64,
@@ -260,8 +260,10 @@ impl LocalStore {
 
     /// Changes the settings, from the next datafile on.
     pub fn set_settings(&self, settings: StoreSettings) {
-        *self.settings.write() = settings;
-        self.sealer.wake();
+        let before = std::mem::replace(&mut *self.settings.write(), settings);
+        if before != settings {
+            self.sealer.wake();
+        }
     }
 
     /// Sets the list of committed data datafiles that no file refers to any more. The next journal that is closed

@@ -5,11 +5,13 @@ use super::transfer::TransferContext;
 use crate::backlog::PushSample;
 use crate::store::layout::Stage;
 use qsfs_link::{Class, scheduler};
+use qsfs_proto::ticks::next_idle_tick;
 use qsfs_zstor::id::{DatafileId, Stream};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
+use tokio::time::{Sleep, sleep};
 
 /// Time between two samples while datafiles wait to be pushed.
 const SAMPLE_EVERY: Duration = Duration::from_millis(100);
@@ -120,8 +122,8 @@ impl PushMeter {
             .collect()
     }
 
-    /// Gives the backlog a sample of the push. Returns the time until the next sample is due.
-    pub(super) fn sample(&self, blocked: bool) -> Duration {
+    /// Gives the backlog a sample of the push. Returns the wait for the next sample.
+    pub(super) fn sample(&self, blocked: bool) -> Sleep {
         let store = &self.context.store;
         let geometry = self.context.policy().geometry;
         let mut sample = PushSample {
@@ -150,9 +152,10 @@ impl PushMeter {
         store.seal_if_late();
         let status = store.backlog().status();
         match status.moving {
-            true if status.bytes_per_s == 0 => FIRST_SAMPLE_EVERY,
-            _ if sample.sealed_bytes > 0 => SAMPLE_EVERY,
-            _ => IDLE_SAMPLE_EVERY,
+            true if status.bytes_per_s == 0 => sleep(FIRST_SAMPLE_EVERY),
+            _ if sample.sealed_bytes > 0 => sleep(SAMPLE_EVERY),
+            _ if sample.unpushed_bytes > 0 => sleep(IDLE_SAMPLE_EVERY),
+            _ => next_idle_tick(),
         }
     }
 }

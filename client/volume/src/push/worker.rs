@@ -124,7 +124,8 @@ impl PushWorker {
     pub(super) async fn measure_during<T>(&mut self, future: impl Future<Output = T>) -> T {
         let mut future = std::pin::pin!(future);
         loop {
-            if let Ok(done) = tokio::time::timeout(self.measure(), &mut future).await {
+            let next_sample = self.measure().deadline();
+            if let Ok(done) = tokio::time::timeout_at(next_sample, &mut future).await {
                 return done;
             }
         }
@@ -138,7 +139,7 @@ impl PushWorker {
     ) {
         self.look_at_store().await;
         loop {
-            let sample_after = self.measure();
+            let next_sample = self.measure();
             self.overlap_transfers().await;
             let wake = self.wake_at;
             let sleep = async {
@@ -166,13 +167,13 @@ impl PushWorker {
                     self.wake_at = None;
                     self.step(PushEvent::Tick).await;
                 }
-                () = tokio::time::sleep(sample_after) => {}
+                () = next_sample => {}
             }
         }
     }
 
-    /// Gives the backlog a sample of the push, and returns the time until the next sample is due.
-    fn measure(&mut self) -> Duration {
+    /// Gives the backlog a sample of the push, and returns the wait for the next sample.
+    fn measure(&mut self) -> tokio::time::Sleep {
         self.count_progress();
         self.meter.sample(!self.errors.is_empty())
     }

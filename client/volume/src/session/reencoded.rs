@@ -6,7 +6,7 @@
 
 use super::mount::Mount;
 use crate::push::transfer::TransferContext;
-use qsfs_proto::ticks::next_tick;
+use qsfs_proto::ticks::{next_idle_tick, next_tick};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::task::block_in_place;
@@ -39,7 +39,7 @@ pub(super) async fn run(context: TransferContext, mount: Arc<Mount>) {
                 && since.elapsed() < IDLE_PAUSE
                 && context.policy().geometry == geometry
             {
-                next_tick(PAUSE_MIN).await;
+                next_idle_tick().await;
             }
             continue;
         }

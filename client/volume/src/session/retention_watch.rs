@@ -10,7 +10,7 @@ use crate::push::transfer::TransferContext;
 use crate::volume_store::VolumeStore;
 use qsfs_proto::api::{Mutation, Retention};
 use qsfs_proto::clock::now_ms;
-use qsfs_proto::ticks::next_tick;
+use qsfs_proto::ticks::{next_idle_tick, next_tick};
 use qsfs_zstor::id::DatafileId;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -43,7 +43,10 @@ impl RetentionWatch {
         let mut progress = self.progress();
         let mut changed = Instant::now();
         loop {
-            next_tick(LOOK_EVERY).await;
+            match changed.elapsed() < CHANGING_TIME {
+                true => next_tick(LOOK_EVERY).await,
+                false => next_idle_tick().await,
+            }
             let now = self.progress();
             if std::mem::replace(&mut progress, now) != now {
                 changed = Instant::now();

@@ -12,7 +12,7 @@ use crate::stranded::{self, describe, is_exported};
 use qsfs_fs::namespace::WriterTerm;
 use qsfs_proto::api::{MetadError, StrandedData};
 use qsfs_proto::clock::now_ms;
-use qsfs_proto::ticks::next_tick;
+use qsfs_proto::ticks::{next_idle_tick, next_tick};
 use qsfs_shared::SharedMount;
 use qsfs_zstor::id::ClientId;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -106,7 +106,10 @@ impl StrandedReporter {
                 looked = Some(Instant::now());
                 self.update(USUAL_WINDOW).await;
             }
-            next_tick(LOOK_EVERY).await;
+            match self.is_idle_writer() {
+                true => next_idle_tick().await,
+                false => next_tick(LOOK_EVERY).await,
+            }
         }
     }
 

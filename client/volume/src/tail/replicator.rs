@@ -11,7 +11,7 @@ use crate::push::transfer::TransferContext;
 use qsfs_fs::namespace::Namespace;
 use qsfs_proto::api::{FsyncMode, TailLog};
 use qsfs_proto::clock::now_ms;
-use qsfs_proto::ticks::next_tick;
+use qsfs_proto::ticks::{next_idle_tick, next_tick};
 use qsfs_tail::TailError;
 use qsfs_tail::writer::{TailDemand, TailWriter};
 use qsfs_zstor::id::{ClientId, DatafileId, Epoch};
@@ -23,8 +23,6 @@ use tokio_util::sync::CancellationToken;
 
 /// Pause between two rounds, unless an `fsync` waits. Also the pause after an error.
 const ROUND_EVERY: Duration = Duration::from_millis(200);
-/// Pause between two rounds while no operation has been applied.
-const IDLE_ROUND_EVERY: Duration = Duration::from_secs(1);
 /// Pause after metad has refused a segment. Each attempt leaves an empty segment on the agents for a while.
 const METAD_RETRY: Duration = Duration::from_secs(2);
 /// Time between two polls of a push that the tail waits for.
@@ -164,7 +162,7 @@ impl Replicator {
         tokio::select! {
             biased;
             () = self.namespace.advanced() => {}
-            () = next_tick(IDLE_ROUND_EVERY) => return,
+            () = next_idle_tick() => return,
         }
         self.progress.with(|state| {
             if state.sent >= newest {
