@@ -15,6 +15,7 @@ use super::catalog::{Catalog, LocalFile};
 use super::layout::{DatafileName, Stage, StateDir};
 use super::pages::{PAGE_BYTES, PageSums};
 use super::synced_point::{self, SyncedPoint};
+use super::usage::Usage;
 use super::{LocalStore, StoreEvents, StoreSettings, datafile_error, io_error};
 use parking_lot::Mutex;
 use qsfs_disk::datafile::{Datafile, DatafileError};
@@ -241,7 +242,7 @@ impl Scan<'_> {
                 checkpoint,
                 dead: Vec::new(),
                 copies: false,
-                usage: Mutex::default(),
+                usage: Mutex::new(Usage::written_earlier()),
             });
         }
         Ok(())
@@ -356,7 +357,7 @@ impl Scan<'_> {
             checkpoint,
             dead,
             copies: false,
-            usage: Mutex::default(),
+            usage: Mutex::new(Usage::written_earlier()),
         });
         self.report.sealed.push(id);
         Ok(())

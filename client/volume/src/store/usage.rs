@@ -54,7 +54,7 @@ impl Usage {
         }
     }
 
-    /// Returns the usage of a copy from an earlier mount. The next read of its `blocks` counts as regular use.
+    /// Returns the usage of a copy from an earlier mount. Its `blocks` count as read, and its next read as regular use.
     pub(crate) fn restored(last_used_us: u64, reuse: Reuse, blocks: usize) -> Self {
         let all = BlockBits {
             read: u64::MAX,
@@ -69,11 +69,18 @@ impl Usage {
         }
     }
 
+    /// Returns the usage of a datafile that an earlier mount has written. Its next read counts as regular use.
+    pub(crate) fn written_earlier() -> Self {
+        Self::restored(0, Reuse::None, 0)
+    }
+
     /// Records that these bytes of the copy were just read.
     pub(crate) fn note_read(&mut self, range: Range<u64>) {
         let previous_us = std::mem::replace(&mut self.last_used_us, now_us());
-        let is_after_pause = std::mem::take(&mut self.is_restored)
-            || self.last_used_us.saturating_sub(previous_us) >= PAUSE_US;
+        let is_after_pause = self.last_used_us.saturating_sub(previous_us) >= PAUSE_US;
+        if std::mem::take(&mut self.is_restored) {
+            self.reuse = Reuse::Regular;
+        }
         for block in range.start / BLOCK_BYTES..range.end.div_ceil(BLOCK_BYTES) {
             let (word, bit) = position(block);
             if self.blocks.len() <= word {

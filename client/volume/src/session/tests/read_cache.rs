@@ -93,6 +93,24 @@ async fn a_scan_that_reads_each_file_three_times_spares_what_was_used_on_two_day
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_scan_spares_what_this_machine_has_written_yesterday_and_read_today() {
+    let (cluster, temp) = cluster_with(&[("archive", 30)]).await;
+    let writer = || SessionParts {
+        read_only: false,
+        ..follower_parts(&cluster, temp.path(), 20)
+    };
+    let yesterday = Session::begin(writer()).await.unwrap();
+    write(&yesterday, "daily", &contents(2, 2 * MIB));
+    yesterday.end(soon(), &|_| {}).await.unwrap();
+    kill(yesterday).await;
+    let today = Session::begin(writer()).await.unwrap();
+    assert!(!fetches(&today, "daily", &contents(2, 2 * MIB)).await);
+    assert!(fetches(&today, "archive", &contents(30, 30 * MIB)).await);
+    assert_eq!(missing_bytes(&today, "daily"), 0);
+    today.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_scan_of_the_volume_spares_what_is_in_regular_use_and_what_is_pinned() {
     let cluster = FakeCluster::new("2+1", 0, 1);
     let temp = tempfile::tempdir().unwrap();
