@@ -4,7 +4,7 @@
 //! Such programs go depth first, in the order in which directories list their entries. A *walk* lays the files out in
 //! that order, one behind the other, so that the store can treat the program like the reader of one long file.
 
-use super::{READ_AHEAD_BYTES_MAX, ReaderPosition};
+use super::{READ_AHEAD_BYTES_MAX, ReaderPosition, SAMPLED_BYTES};
 use crate::namespace::{Ino, Namespace, NamespaceError};
 use std::collections::VecDeque;
 use std::ops::{ControlFlow, Range};
@@ -52,6 +52,12 @@ pub(crate) struct WalkedFile {
     pub(crate) bytes: u64,
 }
 
+impl WalkedFile {
+    const fn is_large(&self) -> bool {
+        self.bytes == FILE_BYTES_MAX
+    }
+}
+
 #[derive(Debug)]
 struct Walk {
     /// The directories from the root to the entry that was listed last, each with the cookie at which it continues.
@@ -66,6 +72,9 @@ struct Walk {
     read_bytes: u64,
     /// Rises with each file that was mostly read, and is halved when the reader skips more than it reads.
     proof: usize,
+    /// Whether the reader wanted more than a sample of the last large file. A media scanner reads the pictures between
+    /// the films whole, so these say nothing about the films.
+    reads_large_files: bool,
     position: Arc<ReaderPosition>,
     last_read: Instant,
 }
@@ -79,6 +88,7 @@ impl Walk {
             announced: 1,
             read_bytes: 0,
             proof: 0,
+            reads_large_files: false,
             position: Arc::new(ReaderPosition::new(0, now)),
             last_read: now,
         }
@@ -138,6 +148,9 @@ impl Walk {
         };
         let start = self.files[index].start;
         if index > 0 {
+            if self.files[0].is_large() {
+                self.reads_large_files = self.read_bytes >= FILE_BYTES_MAX / 2;
+            }
             let passed_bytes = start - self.files[0].start;
             let was_mostly_read = std::mem::take(&mut self.read_bytes) >= passed_bytes.div_ceil(2);
             self.proof = if was_mostly_read {
@@ -180,7 +193,14 @@ impl Walk {
             return Ok(Vec::new());
         }
         let first = std::mem::replace(&mut self.announced, end);
-        Ok(self.files.range(first..end).copied().collect())
+        let wanted_part = |file: &WalkedFile| match file.is_large() && !self.reads_large_files {
+            true => WalkedFile {
+                bytes: SAMPLED_BYTES,
+                ..*file
+            },
+            false => *file,
+        };
+        Ok(self.files.range(first..end).map(wanted_part).collect())
     }
 }
 

@@ -92,3 +92,29 @@ fn readers_that_skip_most_bytes_get_nothing() {
         assert_eq!(files_read_ahead(&store), 0, "reader {number}");
     }
 }
+
+#[test]
+fn a_large_file_is_read_ahead_further_only_for_a_reader_that_has_read_the_last_one() {
+    const MIB: usize = 1 << 20;
+    for (read_mib, ahead_mib) in [(1, 1), (9, 8)] {
+        let (fs, store, _dir) = fresh(64 << 20);
+        let root = fs.mkdir(Ino::ROOT, b"films", 0o755, at(1)).unwrap().ino;
+        // The pictures after the first film prove that the tree is read in order.
+        let picture = FILE_BYTES;
+        let sizes = [9 * MIB, picture, picture, picture, picture, 9 * MIB];
+        let files = Vec::from_iter((b'a'..).zip(sizes).map(|(name, size)| {
+            let ino = fs.create(root, &[name], 0o644, at(2)).unwrap().ino;
+            for (offset, part) in (0..).step_by(MIB).zip(vec![7; size].chunks(MIB)) {
+                fs.write(ino, offset, part, false, at(2)).unwrap();
+            }
+            ino
+        }));
+        store.remote.store(true, Ordering::Relaxed);
+        list(&fs, root);
+        read(&fs, files[0], read_mib * MIB);
+        for ino in &files[1..5] {
+            read(&fs, *ino, picture);
+        }
+        assert_eq!(store.prefetched.load(Ordering::Relaxed) >> 20, ahead_mib);
+    }
+}
