@@ -44,6 +44,8 @@ impl Identity {
         with(KEY_FILE, CA_FILE).or_else(|refused| {
             with(NEXT_KEY_FILE, CA_FILE)
                 .or_else(|_| with(NEXT_KEY_FILE, NEXT_CA_FILE))
+                // Another process may have finished a renewal between these attempts.
+                .or_else(|_| with(KEY_FILE, CA_FILE))
                 .map_err(|_| refused)
         })
     }
