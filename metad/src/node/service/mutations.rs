@@ -15,7 +15,8 @@ use tokio::time::Instant;
 use tracing::{Span, field};
 
 /// A leader of a lower level would remove or roll back a volume as soon as the logged end of its lease has passed.
-const UNLOGGED_RENEWALS_LEVEL: u32 = 13;
+/// The claims of the agents prove this level, so it also holds while a metadata node is off.
+const UNLOGGED_RENEWALS_LEVEL: u32 = 12;
 
 /// Maximum number of datafile ids that a span shows: as many as a client commits at once.
 const SPAN_DATAFILES_MAX: usize = 64;

@@ -26,8 +26,9 @@ pub use crate::compat::command::*;
 /// Level 8: volumes retain states, changes are audited, tokens can be for one volume, and writers prove their key.
 /// Level 9: absences can be announced. Level 10: log time can be set back.
 /// Level 11: the authority can be replaced, and volumes have access rules and storage limits.
-/// Level 12: agents prove that they have the disks of their backends, and backends can move between agents.
-/// Level 13: a cluster can have a main location, and leases are renewed without an entry.
+/// Level 12: agents prove that they have the disks of their backends, backends can move between agents, and leases are
+/// renewed without an entry.
+/// Level 13: a cluster can have a main location.
 /// Level 14: copiers report on mirrors.
 pub const FEATURE_LEVEL: u32 = 14;
 
