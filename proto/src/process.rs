@@ -2,13 +2,17 @@
 
 use crate::api::ProcessReport;
 use std::sync::{LazyLock, Mutex, OnceLock, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// Time between two reports of a mount that is in use.
 pub const REPORT_INTERVAL: Duration = Duration::from_secs(2);
 /// Time between two reports of an agent. From the answer, the agent learns of fenced clients, and that the leader runs.
 pub const AGENT_REPORT_INTERVAL: Duration = Duration::from_secs(4);
 
+/// The time for which a noted index of the log counts. A metadata node notes it about every six seconds.
+const LOG_INDEX_LIFE: Duration = Duration::from_secs(15);
+
+static LOG_INDEX: Mutex<Option<(Instant, u64)>> = Mutex::new(None);
 static OWN: LazyLock<Mutex<ProcessReport>> = LazyLock::new(|| Mutex::new(kernel_facts()));
 static VERSION: OnceLock<&'static str> = OnceLock::new();
 
@@ -47,6 +51,19 @@ pub fn report() -> ProcessReport {
         clock_ms: crate::clock::now_ms(),
         ..OWN.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
+}
+
+/// Notes the commit index that the leader has just told the metadata node of this process.
+#[doc(hidden)]
+pub fn note_log_index(index: u64) {
+    *LOG_INDEX.lock().unwrap_or_else(PoisonError::into_inner) = Some((Instant::now(), index));
+}
+
+/// Returns the commit index of the cluster, if this process is a metadata node that is in contact with a majority.
+#[doc(hidden)]
+pub fn log_index() -> Option<u64> {
+    let (at, index) = (*LOG_INDEX.lock().unwrap_or_else(PoisonError::into_inner))?;
+    (at.elapsed() < LOG_INDEX_LIFE).then_some(index)
 }
 
 /// Tells systemd that the process serves. Does nothing if systemd has not started it.

@@ -35,8 +35,9 @@ const READERS_MAX: usize = 16_384;
 /// Longest time for which a running round of heartbeats delays the next round.
 const ROUND_OVERLAP_AFTER: Duration = Duration::from_millis(250);
 
-/// Maximum age of a round of heartbeats that [`Consensus::recent_barrier`] still accepts as confirmation.
-const RECENT_ROUND_AGE: Duration = Duration::from_secs(3);
+/// Maximum age of a round of heartbeats that [`Consensus::recent_barrier`] still accepts as confirmation. It is a
+/// little more than the time between two renewals of a lease, whose rounds then serve an idle cluster.
+const RECENT_ROUND_AGE: Duration = Duration::from_millis(3_500);
 
 /// Minimum time between log lines about failed rounds.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
@@ -197,12 +198,16 @@ impl Consensus {
     /// Works like [`Self::barrier`], but accepts a confirmation from a moment ago. Also returns a time that lies before
     /// that confirmation.
     pub(crate) async fn recent_barrier(&self) -> Result<(Instant, u64), CallError> {
-        let confirmed = self.rounds.lock().confirmed;
-        let recent = confirmed.filter(|(began, _)| began.elapsed() < RECENT_ROUND_AGE);
-        match recent {
-            Some(recent) if self.leads() => Ok(recent),
-            _ => Ok((Instant::now(), self.barrier().await?)),
+        match self.recent_round() {
+            Some(round) => Ok((round.began, round.index)),
+            None => Ok((Instant::now(), self.barrier().await?)),
         }
+    }
+
+    /// Returns the newest round of heartbeats, if it has confirmed a moment ago that this node leads.
+    pub(crate) fn recent_round(&self) -> Option<ConfirmedRound> {
+        let confirmed = self.rounds.lock().confirmed;
+        confirmed.filter(|round| round.began.elapsed() < RECENT_ROUND_AGE && self.leads())
     }
 
     /// Proposes a command and waits until it is applied.
@@ -236,18 +241,27 @@ impl Consensus {
     }
 }
 
+/// A round of heartbeats that a majority has confirmed. Later rounds are greater.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct ConfirmedRound {
+    pub(crate) began: Instant,
+    /// The commit index at that time.
+    pub(crate) index: u64,
+    pub(crate) took: Duration,
+}
+
 /// Outcomes of the rounds of heartbeats.
 #[derive(Debug, Default)]
 struct Rounds {
-    /// Start and commit index of the newest round that a majority confirmed.
-    confirmed: Option<(Instant, u64)>,
+    /// The newest round that a majority confirmed.
+    confirmed: Option<ConfirmedRound>,
     failed: FailedRounds,
 }
 
 impl Rounds {
     /// Whether a failure was logged, and no round has been confirmed since then.
     fn has_failed_since_logged(&self) -> bool {
-        let confirmed = self.confirmed.map(|(began, _)| began);
+        let confirmed = self.confirmed.map(|round| round.began);
         self.failed.last_logged > confirmed
     }
 }
@@ -275,7 +289,13 @@ async fn run_round(raft: Raft, readers: Vec<Reader>, rounds: Arc<Mutex<Rounds>>)
     let answer = confirm_leadership(&raft).await;
     let mut rounds = rounds.lock();
     match &answer {
-        Ok(index) => rounds.confirmed = rounds.confirmed.max(Some((began, *index))),
+        Ok(index) => {
+            rounds.confirmed = rounds.confirmed.max(Some(ConfirmedRound {
+                began,
+                index: *index,
+                took: began.elapsed(),
+            }));
+        }
         Err(CallError::Refused(reason @ MetadError::NoQuorum(_))) => {
             let has_lasted = rounds.has_failed_since_logged();
             match rounds.failed.record(Instant::now()) {
@@ -343,7 +363,11 @@ mod tests {
         assert!(!rounds.has_failed_since_logged());
         rounds.failed.record(begin);
         assert!(rounds.has_failed_since_logged());
-        rounds.confirmed = Some((begin + Duration::from_secs(1), 7));
+        rounds.confirmed = Some(ConfirmedRound {
+            began: begin + Duration::from_secs(1),
+            index: 7,
+            took: Duration::ZERO,
+        });
         assert!(!rounds.has_failed_since_logged());
     }
 

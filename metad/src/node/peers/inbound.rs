@@ -5,8 +5,7 @@
 use super::heartbeats::FollowerState;
 use super::install_snapshot::{SnapshotReceiver, SnapshotRefusal};
 use super::network::{Network, PayloadError, body_of, decode, encode};
-use super::node_info::NodeInfo;
-use super::staleness::ReadIndexAnswer;
+use super::read_index::{ReadIndexAnswer, ReadIndexRequest, RoundAge};
 use crate::environment::{NewerEntry, unknown_entry};
 use crate::log::storage::LogStore;
 use crate::node::consensus::Consensus;
@@ -174,24 +173,37 @@ impl Inbound {
                 Ok(encode(&self.elections.reply(from, request)))
             }
             RaftRpc::ReadIndex => {
-                let info: String = decode(&payload)?;
+                let request = ReadIndexRequest::decode(&payload)?;
                 self.check_member(from)?;
-                if !info.is_empty() {
-                    let info: NodeInfo = serde_json::from_str(&info)?;
-                    let now_ms = self.consensus.machine().environment().clock.now_ms();
-                    if info.clock_ms > 0 {
-                        let term = self.raft.metrics().borrow().current_term;
-                        self.network.clocks.record(from.0, term, info.clock_ms);
-                    }
-                    self.network.record_info(from, info.heard_at(now_ms));
-                }
-                let index = self.consensus.barrier().await;
-                Ok(encode(&ReadIndexAnswer {
-                    index: index?,
-                    keeps_report: self.network.info_of(from).is_some(),
-                }))
+                Ok(encode(&self.read_index(from, &request).await?))
             }
         }
+    }
+
+    /// Records the report in a request, and answers with the commit index.
+    async fn read_index(
+        &self,
+        from: MetadId,
+        request: &ReadIndexRequest,
+    ) -> Result<ReadIndexAnswer, MessageRefusal> {
+        if let Some(info) = request.report(self.network.info_of(from))? {
+            let now_ms = self.consensus.machine().environment().clock.now_ms();
+            if info.clock_ms > 0 {
+                let term = self.raft.metrics().borrow().current_term;
+                self.network.clocks.record(from.0, term, info.clock_ms);
+            }
+            self.network.record_info(from, info.heard_at(now_ms));
+        }
+        let recent = self.consensus.recent_round();
+        let (index, age) = match recent.filter(|_| request.is_routine()) {
+            Some(round) => (round.index, RoundAge::of(round)),
+            None => (self.consensus.barrier().await?, RoundAge::default()),
+        };
+        Ok(ReadIndexAnswer {
+            index,
+            keeps_report: self.network.info_of(from).is_some(),
+            age: Some(age),
+        })
     }
 
     /// Refuses a removed node. It may not know of its removal, and must not disturb the others.

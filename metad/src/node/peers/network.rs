@@ -7,7 +7,7 @@
 use super::commit_notices::CommitNotices;
 use super::heartbeats::{self, FollowerState, HeartbeatAction};
 use super::node_info::NodeInfo;
-use super::staleness::ReadIndexAnswer;
+use super::read_index::{ReadIndexAnswer, ReadIndexRequest};
 use crate::log::storage::LogStore;
 use crate::node::consensus::majority_clock::PeerClocks;
 use crate::node::elections::prevote::{PreVoteReply, PreVoteRequest};
@@ -229,24 +229,21 @@ impl Network {
         address: &str,
         deadline: Duration,
     ) -> Result<u64, PeerRequestError> {
-        let info = Some(self.own_info());
-        let answer = self.read_index_with(info, leader, address, deadline);
+        let request = ReadIndexRequest::exact(&self.own_info())?;
+        let answer = self.read_index_with(&request, leader, address, deadline);
         Ok(answer.await?.index)
     }
 
-    /// Works like [`Self::request_read_index`], but sends `info` as the report. Only a leader whose last answer had
-    /// `keeps_report` accepts `None`.
+    /// Works like [`Self::request_read_index`], but sends any request and returns the whole answer.
     pub(super) async fn read_index_with(
         &self,
-        info: Option<NodeInfo>,
+        request: &ReadIndexRequest,
         leader: MetadId,
         address: &str,
         deadline: Duration,
     ) -> Result<ReadIndexAnswer, PeerRequestError> {
         let peer = self.peer(leader, address)?;
-        let info = info.map(|info| info.to_json()).transpose();
-        let info = info?.unwrap_or_default();
-        let reply = peer.call(RaftRpc::ReadIndex, encode(&info), deadline);
+        let reply = peer.call(RaftRpc::ReadIndex, encode(request), deadline);
         let reply = reply.await?;
         Ok(ReadIndexAnswer::decode(&reply)?)
     }

@@ -2,54 +2,35 @@
 //!
 //! Every few seconds the node asks the leader for the commit index, which the leader returns after a majority has
 //! confirmed that it leads. Once that index is applied here, this node was up to date at the moment *before it asked*.
-//! The bound depends on this node's clock alone: neither a deposed leader nor a delayed message can make it too small.
+//! If the leader answers from an earlier confirmation, the age of that is added. So the bound depends on no time of day,
+//! and neither a deposed leader nor a delayed message can make it too small.
 //!
 //! The request carries the node's report about itself, and on the leader this task also computes the cluster's feature
 //! level. A request is sent early when the leader or the report has changed. Most requests leave the report out if the
 //! leader has it already.
 
-use super::network::{Network, PayloadError, decode};
+use super::network::Network;
 use super::node_info::{NodeInfo, cluster_level};
+use super::read_index::{ReadIndexAnswer, ReadIndexRequest};
 use crate::node::consensus::Consensus;
-use bytes::Bytes;
 use parking_lot::Mutex;
+use qsfs_proto::round_trip::allowance_for;
 use qsfs_proto::ticks::{next_idle_tick, next_tick};
 use qsfs_zstor::id::MetadId;
-use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 
-/// Time between two requests while nothing changes. Each costs the leader a round of heartbeats.
+/// Time between two requests while nothing changes.
 const INTERVAL: Duration = Duration::from_secs(5);
-/// Age at which a report is sent again, with the current clock and free space. The leader keeps it for 30 seconds.
+/// Age at which an older leader gets the report again, for the current clock and free space. It keeps a report for 30
+/// seconds.
 const REPORT_AGAIN_AFTER: Duration = Duration::from_secs(12);
 /// Time between two checks whether a request is due, except on an idle node.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Longest wait for an answer on a fast network, and for its index to be applied.
 const TIMEOUT: Duration = Duration::from_secs(3);
-
-/// The leader's answer to a request for the commit index. Older programs send and read only the index.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct ReadIndexAnswer {
-    pub(super) index: u64,
-    /// The leader has a report of the follower, and accepts requests without one.
-    pub(super) keeps_report: bool,
-}
-
-impl ReadIndexAnswer {
-    pub(super) fn decode(reply: &Bytes) -> Result<Self, PayloadError> {
-        decode(reply).or_else(|_| decode(reply).map(Self::of_index))
-    }
-
-    const fn of_index(index: u64) -> Self {
-        Self {
-            index,
-            keeps_report: false,
-        }
-    }
-}
 
 /// When this node was last known to be up to date. Clones share the state.
 #[derive(Debug, Clone, Default)]
@@ -78,7 +59,7 @@ pub(crate) async fn run(
 ) {
     // When the last successful request was sent, in which term and to which leader, and with which report.
     let mut last: Option<(Instant, (u64, Option<u64>), NodeInfo)> = None;
-    // When this node sent the report that the leader has now.
+    // When this node sent the report that the leader has now, or the figures with which it has updated that report.
     let mut reported: Option<Instant> = None;
     let mut server = consensus.raft().server_metrics();
     // When the leader or the members last changed. The reports that follow decide the feature level.
@@ -102,11 +83,16 @@ pub(crate) async fn run(
             let kept = kept.filter(|at| last.is_some() && at.elapsed() < REPORT_AGAIN_AFTER);
             let answer = commit_index_of(leader, kept.is_none(), &consensus, &network).await;
             if let Some((asked, answer)) = answer {
+                let kept = kept.filter(|_| answer.age.is_none());
                 reported = answer.keeps_report.then(|| kept.unwrap_or(asked));
                 let mut applied = consensus.machine().applied_index();
                 let reached = applied.wait_for(|applied| *applied >= answer.index);
                 if matches!(timeout(TIMEOUT, reached).await, Ok(Ok(_))) {
-                    fresh.record_up_to_date(asked);
+                    if let Some(confirmed) = asked.checked_sub(answer.age.unwrap_or_default().age())
+                    {
+                        fresh.record_up_to_date(confirmed);
+                        qsfs_proto::process::note_log_index(answer.index);
+                    }
                     last = Some((asked, (term, leader), info));
                 }
             }
@@ -152,7 +138,8 @@ async fn commit_index_of(
     }
 }
 
-/// Returns the commit index of the cluster, and an instant that precedes its confirmation by a majority.
+/// Returns the commit index of the cluster, and an instant that follows its confirmation by a majority by at most the
+/// age in the answer.
 async fn commit_index(
     with_report: bool,
     consensus: &Consensus,
@@ -172,25 +159,15 @@ async fn commit_index(
     let clock_ms = consensus.machine().environment().clock.now_ms();
     network.update_own_info(|info| info.clock_ms = clock_ms);
     let asked = Instant::now();
-    let info = with_report.then(|| network.own_info());
-    let answer = network.read_index_with(info, MetadId(leader), &address, TIMEOUT);
-    Some((asked, answer.await.ok()?))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::super::network::encode;
-    use super::*;
-
-    #[test]
-    fn older_and_newer_programs_read_each_others_answers() {
-        let newer = ReadIndexAnswer {
-            index: 300,
-            keeps_report: true,
-        };
-        assert_eq!(decode::<u64>(&encode(&newer)).ok(), Some(300));
-        assert_eq!(ReadIndexAnswer::decode(&encode(&newer)).ok(), Some(newer));
-        let older = ReadIndexAnswer::decode(&encode(&300_u64));
-        assert_eq!(older.ok(), Some(ReadIndexAnswer::of_index(300)));
+    let request = ReadIndexRequest::routine(&network.own_info(), with_report).ok()?;
+    let leader = MetadId(leader);
+    let answer = network.read_index_with(&request, leader, &address, TIMEOUT);
+    let answer = answer.await.ok()?;
+    // This node's patience with the leader must cover the leader's own links too, so the time of a round always counts.
+    let spared = answer.age.unwrap_or_default().took();
+    let round_trip = asked.elapsed() + spared;
+    if !spared.is_zero() && !allowance_for(round_trip).is_zero() {
+        network.round_trip(leader).record(round_trip);
     }
+    Some((asked, answer))
 }

@@ -51,7 +51,7 @@ impl Default for WatchLimits {
             per_caller_max: 64,
             stall: Duration::from_secs(10),
             progress: Duration::from_secs(2),
-            stale_max: Duration::from_secs(10),
+            stale_max: Duration::from_secs(13),
             behind_max: Duration::from_secs(2),
         }
     }
