@@ -14,6 +14,9 @@ pub(crate) const FIRST_SAMPLE_AFTER: Duration = Duration::from_secs(60);
 /// The time between samples. It does not divide the default push interval, so that the backlog is not always sampled at
 /// the same point between two pushes.
 pub(crate) const SAMPLE_INTERVAL: Duration = Duration::from_secs(240);
+/// The number of times in a row that the sample of an idle cluster is repeated instead of read. A read opens new
+/// connections, which take about 20 KB.
+const REPEATS_MAX: u32 = 6;
 pub(crate) const DAY_MS: u64 = 24 * 3_600_000;
 
 /// Sums over the cluster at one time.
@@ -24,6 +27,52 @@ pub(crate) struct ChartSample {
     pub(crate) at_risk_bytes: u64,
     pub(crate) shards_to_rebuild: u64,
     pub(crate) backends_up: u64,
+}
+
+impl ChartSample {
+    pub(crate) fn of(status: &Status) -> Self {
+        let backends = &status.backends;
+        Self {
+            at_ms: now_ms(),
+            used_bytes: backends.iter().map(|backend| backend.used_bytes).sum(),
+            at_risk_bytes: status
+                .volumes
+                .iter()
+                .map(|volume| volume.at_risk_bytes)
+                .fold(0, u64::saturating_add),
+            shards_to_rebuild: status.resilver.pending_shards,
+            backends_up: backends
+                .iter()
+                .filter(|backend| backend.is(BackendState::Up))
+                .count() as u64,
+        }
+    }
+}
+
+/// A sample without a backlog, which stands for the next ones while the log of the metadata does not grow.
+#[derive(Debug)]
+pub(crate) struct IdleSample {
+    numbers: ChartSample,
+    /// The index of the log before the sample was read.
+    index: u64,
+    repeats_left: u32,
+}
+
+impl IdleSample {
+    /// Returns `None` if the sample has a backlog, because that changes without entries in the log.
+    pub(crate) fn of(numbers: ChartSample, index: u64) -> Option<Self> {
+        (numbers.at_risk_bytes == 0 && numbers.shards_to_rebuild == 0).then_some(Self {
+            numbers,
+            index,
+            repeats_left: REPEATS_MAX,
+        })
+    }
+
+    /// Returns the numbers, unless they must be read again at this index of the log.
+    pub(crate) fn repeat(&mut self, index: u64) -> Option<ChartSample> {
+        self.repeats_left = self.repeats_left.checked_sub(1)?;
+        (index == self.index).then_some(self.numbers)
+    }
 }
 
 pub(crate) struct ChartHistory {
@@ -43,29 +92,21 @@ impl ChartHistory {
 
     /// Returns the samples of the last day, followed by a new sample of `status`.
     pub(crate) fn until(&self, status: &Status) -> Vec<ChartSample> {
+        self.followed_by(ChartSample::of(status))
+    }
+
+    /// Returns the samples of the last day, followed by one of this moment with these numbers.
+    fn followed_by(&self, numbers: ChartSample) -> Vec<ChartSample> {
         let at_ms = now_ms();
-        let backends = &status.backends;
         let mut samples = self.samples.lock().clone();
         samples.retain(|sample| (at_ms.saturating_sub(DAY_MS)..at_ms).contains(&sample.at_ms));
-        samples.push(ChartSample {
-            at_ms,
-            used_bytes: backends.iter().map(|backend| backend.used_bytes).sum(),
-            at_risk_bytes: status
-                .volumes
-                .iter()
-                .map(|volume| volume.at_risk_bytes)
-                .fold(0, u64::saturating_add),
-            shards_to_rebuild: status.resilver.pending_shards,
-            backends_up: backends
-                .iter()
-                .filter(|backend| backend.is(BackendState::Up))
-                .count() as u64,
-        });
+        samples.push(ChartSample { at_ms, ..numbers });
         samples
     }
 
-    pub(crate) async fn record(&self, status: &Status) {
-        self.keep(self.until(status)).await;
+    /// Adds a sample of this moment with these numbers.
+    pub(crate) async fn record(&self, numbers: ChartSample) {
+        self.keep(self.followed_by(numbers)).await;
     }
 
     /// The file is written only if the newest sample has other numbers, so that an idle node leaves its disk alone.
@@ -108,5 +149,25 @@ mod tests {
             history.keep(samples.clone()).await;
             assert_eq!(ChartHistory::load(dir.path()).samples.lock().len(), saved);
         }
+    }
+
+    #[test]
+    fn a_sample_is_repeated_a_few_times_unless_it_has_a_backlog_or_the_log_grows() {
+        let idle = ChartSample {
+            at_ms: 1,
+            used_bytes: 5,
+            at_risk_bytes: 0,
+            shards_to_rebuild: 0,
+            backends_up: 6,
+        };
+        let mut sample = IdleSample::of(idle, 7).unwrap();
+        let repeats = std::iter::from_fn(|| sample.repeat(7)).take(100);
+        assert_eq!(repeats.collect::<Vec<_>>(), [idle; REPEATS_MAX as usize]);
+        assert_eq!(IdleSample::of(idle, 7).unwrap().repeat(8), None);
+        let writing = ChartSample {
+            at_risk_bytes: 1,
+            ..idle
+        };
+        assert!(IdleSample::of(writing, 7).is_none());
     }
 }

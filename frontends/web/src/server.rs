@@ -4,7 +4,7 @@
 //! status under that client's identity and name. So the page shows what `qsfs status` would show to that client, and
 //! shows nothing to a fenced client.
 
-use crate::history::{self, ChartHistory};
+use crate::history::{self, ChartHistory, ChartSample, IdleSample};
 use crate::http::{self, HttpAddress};
 use crate::page;
 use aws_lc_rs::digest;
@@ -147,12 +147,22 @@ impl WebSite {
 
     async fn record_history(self: Arc<Self>) {
         tokio::time::sleep(history::FIRST_SAMPLE_AFTER).await;
+        let mut idle: Option<IdleSample> = None;
         loop {
-            // Without a leader, the numbers are not known.
-            if let Ok(status) = self.status((Role::Client, "*"), METAD_CLIENT_NAME).await
-                && status.quorum.leader().is_some()
-            {
-                self.history.record(&status).await;
+            let index = qsfs_proto::process::log_index();
+            let mut numbers = index.and_then(|index| idle.as_mut()?.repeat(index));
+            if numbers.is_none() {
+                let status = self
+                    .status((Role::Client, "*"), METAD_CLIENT_NAME)
+                    .await
+                    .ok();
+                // Without a leader, the numbers are not known.
+                let status = status.filter(|status| status.quorum.leader().is_some());
+                numbers = status.as_ref().map(ChartSample::of);
+                idle = numbers.and_then(|numbers| IdleSample::of(numbers, index?));
+            }
+            if let Some(numbers) = numbers {
+                self.history.record(numbers).await;
             }
             tokio::time::sleep(history::SAMPLE_INTERVAL).await;
         }
