@@ -15,8 +15,8 @@ use tokio::time::{Sleep, sleep};
 
 /// Time between two samples while datafiles wait to be pushed.
 const SAMPLE_EVERY: Duration = Duration::from_millis(100);
-/// Time between two samples while no datafile waits.
-const IDLE_SAMPLE_EVERY: Duration = Duration::from_secs(1);
+/// Time between two samples while all unpushed data is in datafiles that are not sealed yet.
+const UNSEALED_SAMPLE_EVERY: Duration = Duration::from_secs(1);
 /// Time between two samples until the rate is first measured, because writers may be waiting for that measurement.
 const FIRST_SAMPLE_EVERY: Duration = Duration::from_millis(10);
 /// The bytes of a datafile count as progress at most this many times. A datafile may have to be stored again after a
@@ -154,7 +154,7 @@ impl PushMeter {
         match status.moving {
             true if status.bytes_per_s == 0 => sleep(FIRST_SAMPLE_EVERY),
             _ if sample.sealed_bytes > 0 => sleep(SAMPLE_EVERY),
-            _ if sample.unpushed_bytes > 0 => sleep(IDLE_SAMPLE_EVERY),
+            _ if sample.unpushed_bytes > 0 => sleep(UNSEALED_SAMPLE_EVERY),
             _ => next_idle_tick(),
         }
     }
