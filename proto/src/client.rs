@@ -30,6 +30,7 @@ use crate::api::{
     RetainedState, Secret, TokenInfo, Volume, VolumeTail,
 };
 use crate::channel::endpoint_of;
+use crate::check_in::{CheckIns, DatedReport};
 use crate::dial::{Dial, TlsDial};
 use crate::identity::LiveIdentity;
 use crate::query::{Answer, Query};
@@ -131,6 +132,7 @@ struct SharedClient {
     nodes: KnownNodes,
     ids: RequestIds,
     applied: AtomicU64,
+    check_ins: Arc<CheckIns>,
     in_flight: Semaphore,
 }
 
@@ -148,7 +150,7 @@ impl SharedClient {
         // Encoded once for all attempts.
         let message = Bytes::from(message.encode_to_vec());
         let applied = self.nodes.run(CallKind::Mutation, deadline, |at| {
-            at.open.stub.mutate(message.clone())
+            at.open.stub.mutate(message.clone(), &self.check_ins)
         });
         let applied = applied.await;
         self.nodes.book.save().await;
@@ -252,6 +254,7 @@ impl MetadClient {
             nodes: KnownNodes::new(endpoints, dial, cluster, timing),
             ids: RequestIds::new(client),
             applied: AtomicU64::new(0),
+            check_ins: Arc::default(),
             in_flight: Semaphore::new(MUTATIONS_IN_FLIGHT_MAX),
         };
         Ok(Self {
@@ -313,6 +316,18 @@ impl MetadClient {
     /// Highest applied log index of all answers to reads so far.
     pub fn applied(&self) -> u64 {
         self.shared.applied.load(Ordering::Relaxed)
+    }
+
+    /// The index of the leader's log, if a check-in has confirmed it a moment ago.
+    #[doc(hidden)]
+    pub fn confirmed_index(&self) -> Option<u64> {
+        self.shared.check_ins.index()
+    }
+
+    /// Returns when [`Self::confirmed_index`] is no longer `index`.
+    #[doc(hidden)]
+    pub async fn until_unconfirmed(&self, index: u64) {
+        self.shared.check_ins.until_unconfirmed(index).await;
     }
 
     /// When the cluster was last restored from a backup or recovered from a single node, in seconds since the epoch; 0
@@ -630,10 +645,25 @@ impl MetadClient {
         if let Some(shared) = &mut report.shared {
             shared.truncate();
         }
-        match self.ask(Query::Report(Box::new(report))).await? {
+        let sent = DatedReport::new(report.clone());
+        let (client, observed) = self.observed();
+        let answer = client.ask(Query::Report(Box::new(report))).await;
+        let fresh = observed.freshness();
+        if let Some((outer, fresh)) = self.observed.as_ref().zip(fresh) {
+            outer.add(fresh);
+        }
+        let index = fresh.filter(|_| answer.is_ok()).map(|fresh| fresh.applied);
+        self.shared.check_ins.note_report(sent, index);
+        match answer? {
             Answer::FencedClients(found) => Ok(found),
             _ => Err(wrong_answer()),
         }
+    }
+
+    /// Whether [`Self::report`] can be left out, because check-ins repeat this report and its answer would be the same.
+    #[doc(hidden)]
+    pub fn has_report(&self, report: &ProcessReport) -> bool {
+        self.shared.check_ins.covers(report)
     }
 
     /// Reads the recent reports of all processes.
@@ -682,7 +712,7 @@ impl MetadClient {
         let deadline = Instant::now() + nodes.timing.read;
         nodes
             .run(CallKind::Read, deadline, |at| {
-                agent_session::open(at, agent)
+                agent_session::open(at, agent, Arc::clone(&self.shared.check_ins))
             })
             .await
     }

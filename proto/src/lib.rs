@@ -52,6 +52,7 @@ mod addresses;
 mod authority;
 mod call_stream;
 mod channel;
+mod check_in;
 mod compat;
 mod connector;
 mod signatures;

@@ -51,6 +51,7 @@ mod tests {
         let mut received = LastReport::default();
         let repeat = SessionFrame {
             kind: Some(Kind::Repeat(Unit {})),
+            checks_in: false,
         };
         assert_eq!(received.expand(repeat.clone()), None);
         let large = REPEATED_BYTES_MAX;
@@ -63,6 +64,7 @@ mod tests {
             let report: AgentReport = api::AgentReport::Heartbeat { facts, checks }.to_wire();
             let frame = SessionFrame {
                 kind: Some(sent.shorten(report.clone())),
+                checks_in: false,
             };
             assert_eq!(received.expand(frame.clone()), Some(report));
             u8::from(frame == repeat)

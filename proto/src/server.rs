@@ -7,6 +7,7 @@
 mod accept;
 mod answer;
 mod authorization;
+mod check_in;
 mod connection_slots;
 mod grpc;
 mod limits;

@@ -318,7 +318,9 @@ macro_rules! wire_oneof {
                     $(Self::$t(value) => pb::$module::Kind::$t(Wire::to_wire(value)),)*
                     $(Self::$u => pb::$module::Kind::$u(pb::Unit {}),)*
                 };
-                pb::$domain { kind: Some(kind) }
+                let mut message = pb::$domain::default();
+                message.kind = Some(kind);
+                message
             }
             fn from_wire(wire: pb::$domain) -> Result<Self, WireError> {
                 match wire.kind {

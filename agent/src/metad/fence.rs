@@ -60,18 +60,27 @@ impl FencedClients {
         }
     }
 
-    /// Reports to metad periodically, and saves the fenced clients that the answer lists. Runs until it is dropped.
+    /// Reports to metad periodically, unless heartbeats do that, and saves the fenced clients that the answer lists.
+    /// Runs until it is dropped.
     pub(crate) async fn follow(self, client: MetadClient, retention: &RetentionMemory) {
         loop {
             let fenced_clients = self.names.borrow().len() as u64;
-            // An older metad refuses the report.
-            if let Ok(listed) = client
-                .report(ProcessReport {
-                    fenced_clients,
-                    ..process::report()
-                })
-                .await
+            let report = ProcessReport {
+                fenced_clients,
+                ..process::report()
+            };
+            if let Some(index) = client.confirmed_index()
+                && client.has_report(&report)
             {
+                retention.note_reached();
+                tokio::select! {
+                    () = next_tick(AGENT_REPORT_INTERVAL) => {}
+                    () = client.until_unconfirmed(index) => {}
+                }
+                continue;
+            }
+            // An older metad refuses the report.
+            if let Ok(listed) = client.report(report).await {
                 retention.note_reached();
                 let names: BTreeSet<String> = listed.iter().cloned().collect();
                 if *self.names.borrow() != names {

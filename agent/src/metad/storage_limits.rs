@@ -194,11 +194,16 @@ impl StorageLimits {
         let asking = async {
             let mut restored_s = 0;
             loop {
+                let index = self.client.confirmed_index();
                 let mut pauses = RETRY_PAUSES;
                 while self.ask(&mut restored_s).await.is_err() {
                     sleep(pauses.next_pause()).await;
                 }
-                drop(timeout(ASK_EVERY, self.outdated.notified()).await);
+                // The limits are in the log, so they stay the same until that grows.
+                while timeout(ASK_EVERY, self.outdated.notified()).await.is_err()
+                    && index.is_some()
+                    && index == self.client.confirmed_index()
+                {}
             }
         };
         let measuring = async {

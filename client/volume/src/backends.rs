@@ -272,6 +272,8 @@ pub struct Backends {
     failed: Mutex<BTreeMap<BackendId, Avoidance>>,
     full: Mutex<BTreeMap<BackendId, Instant>>,
     refreshed: tokio::sync::Mutex<Option<Instant>>,
+    /// The confirmed index of metad's log before the last refresh.
+    refreshed_index: Mutex<Option<u64>>,
     /// Held by the upload that is sending a large datafile.
     pub(crate) sending: Arc<tokio::sync::Mutex<()>>,
 }
@@ -297,6 +299,7 @@ impl Backends {
             failed: Mutex::default(),
             full: Mutex::default(),
             refreshed: tokio::sync::Mutex::new(None),
+            refreshed_index: Mutex::new(None),
             sending: Arc::default(),
         }
     }
@@ -316,6 +319,7 @@ impl Backends {
         if refreshed.is_some_and(|at| at.elapsed() < max_age) {
             return Ok(());
         }
+        let index = self.cluster.confirmed_index();
         let listed = self.cluster.backends().await?;
         // Placement works without these facts, so a failure is ignored. A new leader has no facts yet; then the facts
         // from the old leader remain in use.
@@ -352,7 +356,14 @@ impl Backends {
             }
         }
         *refreshed = Some(Instant::now());
+        *self.refreshed_index.lock() = index;
         Ok(())
+    }
+
+    /// Whether metad's log has not grown since the last refresh, so that only the facts of the backends can differ.
+    pub(crate) fn is_list_current(&self) -> bool {
+        let index = self.cluster.confirmed_index();
+        index.is_some() && index == *self.refreshed_index.lock()
     }
 
     /// Reads the storage limit of the volume. Without an answer, the former figures stay.

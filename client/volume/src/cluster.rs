@@ -162,6 +162,16 @@ pub trait Cluster: Send + Sync + 'static {
         None
     }
 
+    /// Returns the index of metad's log, if the renewal of a lease has confirmed it a moment ago.
+    #[doc(hidden)]
+    fn confirmed_index(&self) -> Option<u64> {
+        None
+    }
+
+    /// Returns when [`Self::confirmed_index`] is no longer `index`.
+    #[doc(hidden)]
+    async fn until_unconfirmed(&self, _index: u64) {}
+
     /// Returns the salt for the secret with which the kit opens the label of the cluster.
     #[doc(hidden)]
     fn label_salt(&self) -> Option<[u8; 32]> {
@@ -322,6 +332,14 @@ impl Cluster for MetadClient {
 
     fn applied_index(&self) -> Option<u64> {
         Some(self.applied())
+    }
+
+    fn confirmed_index(&self) -> Option<u64> {
+        Self::confirmed_index(self)
+    }
+
+    async fn until_unconfirmed(&self, index: u64) {
+        Self::until_unconfirmed(self, index).await;
     }
 
     fn label_salt(&self) -> Option<[u8; 32]> {

@@ -4,6 +4,7 @@ use super::AgentSession;
 use super::connection::until_replaced;
 use super::retry::OpenNode;
 use crate::api::{AgentOrder, AgentReport, MetadError};
+use crate::check_in::{AGENT_CHECK_IN_AFTER, CheckIns};
 use crate::process::AGENT_REPORT_INTERVAL;
 use crate::repeats::LastReport;
 use crate::round_trip::until;
@@ -12,32 +13,49 @@ use crate::wire::{Wire, error_of, pb};
 use futures::StreamExt;
 use futures::stream;
 use qsfs_zstor::id::AgentId;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc;
+use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tonic::{Status, Streaming};
 
 /// Silence after which the session checks whether its connection still works. A working connection is never silent for
-/// so long, because the agent's reports are answered more often.
+/// so long, because the agent's reports or check-ins are answered more often.
 const QUIET: Duration = AGENT_REPORT_INTERVAL.saturating_add(Duration::from_millis(500));
 /// Silence after which the leader counts as gone on a fast network.
 const SILENCE_MAX: Duration = Duration::from_secs(6);
 
-pub(super) async fn open(at: OpenNode, agent: AgentId) -> Result<AgentSession, Status> {
+pub(super) async fn open(
+    at: OpenNode,
+    agent: AgentId,
+    check_ins: Arc<CheckIns>,
+) -> Result<AgentSession, Status> {
     let OpenNode { node, open } = at;
     let mut stub = open.stub.stub.clone();
-    let frame = |kind| pb::SessionFrame { kind: Some(kind) };
+    let frame = |kind, checks_in| pb::SessionFrame {
+        kind: Some(kind),
+        checks_in,
+    };
     let (reports, receiver) = mpsc::channel::<AgentReport>(SESSION_QUEUE_MAX);
-    let first = frame(pb::session_frame::Kind::Open(agent.to_wire()));
+    let first = frame(pb::session_frame::Kind::Open(agent.to_wire()), false);
     // When the session ends, the channel of the reports is closed too.
     let ended = CancellationToken::new();
     let guard = ended.clone().drop_guard();
     let mut last = open.stub.hello.knows_repeats.then(LastReport::default);
+    let mut checked_in = Instant::now();
     let rest = ReceiverStream::new(receiver)
-        .map(move |report| match &mut last {
-            Some(last) => frame(last.shorten(report.to_wire())),
-            None => frame(pb::session_frame::Kind::Report(report.to_wire())),
+        .map(move |report| {
+            let checks_in = checked_in.elapsed() >= AGENT_CHECK_IN_AFTER;
+            if checks_in {
+                checked_in = Instant::now();
+            }
+            let kind = match &mut last {
+                Some(last) => last.shorten(report.to_wire()),
+                None => pb::session_frame::Kind::Report(report.to_wire()),
+            };
+            frame(kind, checks_in)
         })
         .take_until(ended.cancelled_owned());
     let frames = stream::once(std::future::ready(first)).chain(rest);
@@ -47,7 +65,7 @@ pub(super) async fn open(at: OpenNode, agent: AgentId) -> Result<AgentSession, S
         let _ended = guard;
         let given_up = || open.activity.silent_since() + SILENCE_MAX + open.round_trip.allowance();
         tokio::select! {
-            () = forward_orders(orders, &sender) => {}
+            () = forward_orders(orders, &sender, &check_ins) => {}
             _ = until(given_up, until_replaced(&node, &open, QUIET)) => {
                 node.forget(&open);
                 let silent = MetadError::Unreachable("the session broke: the leader is silent".into());
@@ -64,6 +82,7 @@ pub(super) async fn open(at: OpenNode, agent: AgentId) -> Result<AgentSession, S
 async fn forward_orders(
     mut orders: Streaming<pb::AgentOrder>,
     sender: &mpsc::Sender<Result<AgentOrder, MetadError>>,
+    check_ins: &CheckIns,
 ) {
     loop {
         let order = tokio::select! {
@@ -72,6 +91,13 @@ async fn forward_orders(
         };
         let (order, last) = match order {
             Ok(None) => return,
+            Ok(Some(pb::AgentOrder {
+                kind: None,
+                log_index: Some(index),
+            })) => {
+                check_ins.confirm(index);
+                continue;
+            }
             Ok(Some(order)) => match AgentOrder::from_wire(order) {
                 Ok(order) => (Ok(order), false),
                 Err(error) => {

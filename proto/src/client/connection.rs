@@ -7,6 +7,7 @@
 use super::retry::{AttemptError, classify};
 use crate::call_stream::{CallStream, NumberedReply};
 use crate::channel::{VersionedChannel, versioned};
+use crate::check_in::CheckIns;
 use crate::client::MUTATIONS_IN_FLIGHT_MAX;
 use crate::connector::{Connection, Connector};
 use crate::process::AGENT_REPORT_INTERVAL;
@@ -42,10 +43,11 @@ pub(super) struct NodeConnection {
 }
 
 impl NumberedReply for pb::MutateReply {
-    type Reply = Kind;
+    /// The outcome, and the index of the log if the call was a check-in.
+    type Reply = (Kind, Option<u64>);
 
-    fn open(self) -> (u64, Option<Kind>) {
-        (self.call, self.kind)
+    fn open(self) -> (u64, Option<Self::Reply>) {
+        (self.call, self.kind.map(|kind| (kind, self.log_index)))
     }
 }
 
@@ -69,7 +71,11 @@ impl NodeConnection {
     }
 
     /// Sends an encoded `MutateRequest` and waits for its reply. The caller sets the deadline.
-    pub(super) async fn mutate(mut self, request: Bytes) -> Result<pb::Applied, Status> {
+    pub(super) async fn mutate(
+        mut self,
+        request: Bytes,
+        check_ins: &CheckIns,
+    ) -> Result<pb::Applied, Status> {
         let mut stub = self.stub.clone();
         let mutations = self.mutations.get_or_try_init(|| {
             CallStream::open(MUTATIONS_IN_FLIGHT_MAX, async move |calls| {
@@ -81,10 +87,13 @@ impl NodeConnection {
                 .map_err(|error| Status::internal(error.to_string()))?;
             return Ok(self.stub.mutate(request).await?.into_inner());
         };
-        match mutations
+        let (outcome, log_index) = mutations
             .call(|call| pb::MutateCall { call, request })
-            .await?
-        {
+            .await?;
+        if let Some(index) = log_index {
+            check_ins.confirm(index);
+        }
+        match outcome {
             Kind::Applied(applied) => Ok(applied),
             Kind::Failure(failure) => Err(status_with(Code::Unknown, &failure)),
         }

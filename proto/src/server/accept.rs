@@ -55,6 +55,8 @@ pub(super) struct ConnectedPeer {
     pub(super) limits: Option<Arc<ConnectionLimits>>,
     /// Why the connection exceeds a limit. Every request gets this as its error.
     pub(super) excess: Option<TooManyConnections>,
+    /// The report that its check-ins repeat.
+    pub(super) report: Arc<super::check_in::ConnectionReport>,
 }
 
 /// The limit that a connection exceeds.
@@ -97,6 +99,7 @@ pub(super) fn authenticated(
             expires_ms: None,
             limits: None,
             excess: None,
+            report: Arc::default(),
         },
         end: Box::pin(kill.clone().cancelled_owned()),
         _slots: (None, None),
@@ -341,6 +344,7 @@ impl Acceptor {
                 expires_ms,
                 limits,
                 excess,
+                report: Arc::default(),
             },
             end: Box::pin(end),
             _slots: (Some(slot), slots),

@@ -3,7 +3,9 @@
 use super::accept::ConnectedPeer;
 use super::authorization::{permit_mutation, permit_query, permit_session, permit_watch};
 use super::limits::{CallAccount, ConnectionLimits, REPORT_BYTES_MAX};
-use super::{CallError, Consistency, MetadService, RaftTransport, SESSION_QUEUE_MAX, watch};
+use super::{
+    CallError, Consistency, MetadService, RaftTransport, SESSION_QUEUE_MAX, check_in, watch,
+};
 use crate::api::{AgentReport, MetadError, Mutation, Role};
 use crate::client::{MUTATIONS_IN_FLIGHT_MAX, PAGE_MAX, RECORDS_MAX};
 use crate::identity::PeerIdentity;
@@ -99,6 +101,11 @@ fn caller(extensions: &tonic::Extensions) -> Result<PeerIdentity, Status> {
             "no client certificate; join the cluster first".into(),
         ))),
     }
+}
+
+fn connection_of(extensions: &tonic::Extensions) -> Result<ConnectedPeer, Status> {
+    let connection = extensions.get::<ConnectedPeer>().cloned();
+    connection.ok_or_else(|| Status::internal("the request has no connection"))
 }
 
 fn client_name(extensions: &tonic::Extensions) -> Option<Arc<str>> {
@@ -294,7 +301,7 @@ impl pb::metad_server::Metad for GrpcService {
         request: Request<Streaming<pb::MutateCall>>,
     ) -> Result<Response<Self::MutationsStream>, Status> {
         let peer = Arc::new(caller(request.extensions())?);
-        let name = client_name(request.extensions());
+        let connection = Arc::new(connection_of(request.extensions())?);
         let limits = limits_of(request.extensions());
         let slot = limits.map(|limits| limits.mutation_stream()).transpose()?;
         let slot = Arc::new(slot);
@@ -306,7 +313,7 @@ impl pb::metad_server::Metad for GrpcService {
             .take_until(self.shutdown.clone().cancelled_owned());
         let replies = calls.map(move |call| {
             let peer = peer.clone();
-            let name = name.clone();
+            let connection = connection.clone();
             let service = service.clone();
             let account = account.clone();
             let slot = slot.clone();
@@ -315,10 +322,16 @@ impl pb::metad_server::Metad for GrpcService {
                 let call = call?;
                 let _bytes = StreamMessage::of(account, &call);
                 let pb::MutateCall { call, request } = call;
-                let ended = match pb::MutateRequest::decode(request) {
-                    Ok(request) => mutate(&*service, &peer, name.as_deref(), request).await,
+                let request = pb::MutateRequest::decode(request);
+                let is_renewal = request.as_ref().is_ok_and(is_renewal);
+                let name = connection.name.as_deref();
+                let ended = match request {
+                    Ok(request) => mutate(&*service, &peer, name, request).await,
                     Err(error) => Err(MetadError::Invalid(error.to_string()).into()),
                 };
+                let log_index = (is_renewal && ended.is_ok())
+                    .then(|| check_in::answer(&*service, &connection))
+                    .flatten();
                 let kind = match ended {
                     Ok(applied) => pb::mutate_reply::Kind::Applied(applied),
                     Err(error) => pb::mutate_reply::Kind::Failure(failure_of(&error)),
@@ -326,6 +339,7 @@ impl pb::metad_server::Metad for GrpcService {
                 Ok(pb::MutateReply {
                     call,
                     kind: Some(kind),
+                    log_index,
                 })
             }
             .instrument(span.clone())
@@ -342,7 +356,7 @@ impl pb::metad_server::Metad for GrpcService {
         if let Some(account) = request.extensions().get::<Arc<CallAccount>>() {
             account.acquire_read_slot().await;
         }
-        let name = client_name(request.extensions());
+        let ConnectedPeer { name, report, .. } = connection_of(request.extensions())?;
         let message = request.into_inner();
         let query: Query = Wire::from_wire(message.query).map_err(invalid)?;
         check_query_size(&query).map_err(invalid)?;
@@ -354,6 +368,10 @@ impl pb::metad_server::Metad for GrpcService {
             Consistency::Linearizable
         };
         let _timer = qsfs_metrics::requests("metad", query.operation()).start_timer();
+        let reported = match &query {
+            Query::Report(reported) => Some(reported.clone()),
+            _ => None,
+        };
         let answering = async {
             let fresh = match (&query, consistency) {
                 (Query::Report(_), Consistency::Linearizable) => {
@@ -371,7 +389,11 @@ impl pb::metad_server::Metad for GrpcService {
                     .await?,
             ))
         };
-        let (fresh, answer) = answering.await.map_err(|error| status_of(&error))?;
+        let answered = match reported {
+            Some(reported) => report.keep(*reported, Box::pin(answering)).await,
+            None => answering.await,
+        };
+        let (fresh, answer) = answered.map_err(|error| status_of(&error))?;
         let members = message.members_digest.and_then(|known| {
             let members = self.service.member_addresses();
             (crate::addresses::digest(&members) != known).then_some(members)
@@ -414,6 +436,7 @@ impl pb::metad_server::Metad for GrpcService {
         let limits = limits_of(request.extensions());
         let slot = limits.map(|limits| limits.session()).transpose()?;
         let account = request.extensions().get::<Arc<CallAccount>>().cloned();
+        let connection = connection_of(request.extensions())?;
         let mut frames = request.into_inner();
         let first = timeout(SESSION_OPEN_DEADLINE, frames.message())
             .await
@@ -427,16 +450,19 @@ impl pb::metad_server::Metad for GrpcService {
         // Stops reading reports when the stream of orders ends, or was never opened.
         let ended = CancellationToken::new();
         let guard = ended.clone().drop_guard();
-        let forwarding = forward_reports(frames, reports, account, check.clone()).in_current_span();
-        tokio::spawn(ended.run_until_cancelled_owned(forwarding));
+        let (checked_in, check_ins) = mpsc::channel(1);
+        let forwarding = forward_reports(frames, reports, checked_in, account, check.clone());
+        tokio::spawn(ended.run_until_cancelled_owned(forwarding.in_current_span()));
         let orders = self
             .service
             .agent_session(&peer, AgentId(agent), receiver)
             .await
             .map_err(|error| status_of(&error))?;
-        let orders = ReceiverStream::new(orders).map(move |order| {
+        let orders = ReceiverStream::new(orders).map(|order| order.to_wire());
+        let orders = check_in::with_answers(orders, check_ins, self.service.clone(), connection);
+        let orders = orders.map(move |order| {
             let _held = (&guard, &slot);
-            check().map(|()| order.to_wire())
+            check().map(|()| order)
         });
         Ok(Response::new(orders.boxed()))
     }
@@ -447,6 +473,7 @@ impl pb::metad_server::Metad for GrpcService {
 async fn forward_reports(
     mut frames: Streaming<pb::SessionFrame>,
     reports: mpsc::Sender<AgentReport>,
+    checked_in: mpsc::Sender<()>,
     account: Option<Arc<CallAccount>>,
     check_fence: impl Fn() -> Result<(), Status>,
 ) {
@@ -477,6 +504,10 @@ async fn forward_reports(
             );
             return;
         }
+        if report.checks_in {
+            // If a check-in is waiting already, its answer serves both.
+            let _ = checked_in.try_send(());
+        }
         let parsed = match last.expand(report) {
             Some(report) => AgentReport::from_wire(report),
             None => Err(WireError::new("the frame contains no report")),
@@ -493,6 +524,11 @@ async fn forward_reports(
             }
         }
     }
+}
+
+fn is_renewal(request: &pb::MutateRequest) -> bool {
+    let kind = request.mutation.as_ref().and_then(|it| it.kind.as_ref());
+    matches!(kind, Some(pb::mutation::Kind::RenewLease(_)))
 }
 
 async fn mutate(

@@ -256,6 +256,7 @@ async fn agent_sessions_and_the_length_of_reports_are_limited() {
     let open = || {
         let first = pb::SessionFrame {
             kind: Some(pb::session_frame::Kind::Open(1)),
+            checks_in: false,
         };
         futures::StreamExt::chain(stream::iter([first]), stream::pending())
     };

@@ -435,7 +435,10 @@ async fn call(stubs: &mut Stubs, rpc: &str) -> bool {
         }
         "AgentSession" => {
             let kind = Some(pb::session_frame::Kind::Open(1));
-            let frames = futures::stream::iter([pb::SessionFrame { kind }]);
+            let frames = futures::stream::iter([pb::SessionFrame {
+                kind,
+                checks_in: false,
+            }]);
             permitted(stubs.stub.agent_session(frames).await)
         }
         "Watch" => {

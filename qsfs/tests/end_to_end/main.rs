@@ -33,6 +33,7 @@ mod hardship;
 mod harness;
 mod homes;
 mod idle_disks;
+mod idle_network;
 mod kernel_cache;
 mod large_files;
 mod library;

@@ -29,6 +29,8 @@ const REFRESH_EVERY: Duration = Duration::from_secs(10);
 /// The age at which an idle mount refreshes its list of backends. This applies only while the backends have plenty of
 /// room.
 const IDLE_REFRESH_AFTER: Duration = Duration::from_secs(25);
+/// The same while the whole cluster is idle. Only other programs on the disks of the backends then take space.
+const IDLE_CLUSTER_REFRESH_AFTER: Duration = Duration::from_secs(115);
 
 /// Time limit for asking metad whether extents may be joined.
 const JOIN_PERMIT_WAIT_MAX: Duration = Duration::from_secs(10);
@@ -164,6 +166,7 @@ impl EventLoop {
         // A writer with unpushed changes must learn soon that a member of its tail has failed.
         let is_idle = !store.backlog().status().moving && store.at_risk().bytes == 0;
         match is_idle && !backends.is_short_of_room(self.context.policy().geometry) {
+            true if backends.is_list_current() => IDLE_CLUSTER_REFRESH_AFTER,
             true => IDLE_REFRESH_AFTER,
             false => REFRESH_EVERY / 2,
         }

@@ -19,7 +19,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 /// The time between polls by a writer or by the mount of a snapshot or a retained state. A new quota therefore applies
-/// after at most this time.
+/// after about this time. An idle writer asks only when a renewal of its lease shows that metad's log has grown.
 const SETTINGS_EVERY: Duration = Duration::from_secs(3);
 /// Time between reads by a follower.
 const FOLLOW_EVERY: Duration = Duration::from_millis(500);
@@ -36,40 +36,61 @@ pub(super) struct VolumeView {
     pub(super) asked: Instant,
 }
 
-/// The volume as an earlier poll has read it, and the index of metad's log that was known before.
-#[derive(Default)]
-struct LastVolume(Option<(u64, Volume)>);
+/// The answer to an earlier read, and the index of metad's log that was known before it.
+struct LastRead<T>(Option<(u64, T)>);
 
-impl LastVolume {
-    /// Reads the volume, unless the log has not grown. The end of the lease may then be outdated, because renewals are
-    /// not logged.
-    async fn update(&mut self, cluster: &dyn Cluster, id: VolumeId) -> Result<Volume, MetadError> {
-        let index = cluster.applied_index();
-        if let Some((_, volume)) = self.0.as_ref().filter(|(known, _)| Some(*known) == index) {
-            return Ok(volume.clone());
-        }
-        let volume = cluster.volume_after_earlier_reads(id).await?;
-        self.0 = index.map(|index| (index, volume.clone()));
-        Ok(volume)
+impl<T: Clone> LastRead<T> {
+    /// Returns the answer if it was read at this index.
+    fn at(&self, index: Option<u64>) -> Option<&T> {
+        let (known, answer) = self.0.as_ref()?;
+        (Some(*known) == index).then_some(answer)
     }
+
+    /// Reads again, unless the log is still at the index `current`.
+    async fn update(
+        &mut self,
+        cluster: &dyn Cluster,
+        current: Option<u64>,
+        read: impl Future<Output = Result<T, MetadError>>,
+    ) -> Result<T, MetadError> {
+        if let Some(answer) = self.at(current) {
+            return Ok(answer.clone());
+        }
+        self.0 = None;
+        let index = cluster.applied_index();
+        let answer = read.await?;
+        self.0 = index.map(|index| (index, answer.clone()));
+        Ok(answer)
+    }
+}
+
+/// Returns the index of metad's log, if it was confirmed a moment ago and no answer has shown a newer one.
+fn current_index(cluster: &dyn Cluster) -> Option<u64> {
+    let confirmed = cluster.confirmed_index();
+    confirmed.filter(|_| confirmed == cluster.applied_index())
 }
 
 impl VolumeView {
     pub(super) async fn read(cluster: &dyn Cluster, id: VolumeId) -> Result<Self, MountError> {
-        Self::read_with(cluster.tail(id), &mut LastVolume::default(), cluster, id).await
+        Self::read_with(cluster.tail(id), &mut LastRead(None), cluster, id).await
     }
 
     async fn read_with(
         tail: impl Future<Output = Result<VolumeTail, MetadError>>,
-        last: &mut LastVolume,
+        last: &mut LastRead<Volume>,
         cluster: &dyn Cluster,
         id: VolumeId,
     ) -> Result<Self, MountError> {
         let asked = Instant::now();
         // Read the tail first, so that the head contains whatever was dropped from the tail.
         let tail = tail.await.map_err(MountError::metad("look up the tail"))?;
+        // The end of the lease in an earlier answer may be outdated, because renewals are not logged.
         let volume = last
-            .update(cluster, id)
+            .update(
+                cluster,
+                cluster.applied_index(),
+                cluster.volume_after_earlier_reads(id),
+            )
             .await
             .map_err(MountError::metad("look up the volume"))?;
         Ok(Self {
@@ -149,8 +170,11 @@ impl Session {
         let is_retained = context.cluster.retained_state().is_some();
         let watching = async move {
             let mut failed_polls = FailedPolls::default();
-            let mut last = LastVolume::default();
-            let began_anew = context.cluster.began_anew();
+            let mut last_volume = LastRead(None);
+            let mut last_tail = LastRead(None);
+            let cluster = context.cluster.as_ref();
+            let id = context.volume;
+            let began_anew = cluster.began_anew();
             loop {
                 let pause = match views.borrow().successor() {
                     _ if fetcher.reach() != Reach::Cluster => AWAY_EVERY,
@@ -159,12 +183,15 @@ impl Session {
                     None if mount.pusher().is_some() => SETTINGS_EVERY,
                     None => FOLLOW_EVERY,
                 };
-                match pause == SETTINGS_EVERY {
-                    true => next_tick(pause).await,
-                    false => tokio::time::sleep(pause).await,
+                let idle_at = current_index(cluster).filter(|at| last_tail.at(Some(*at)).is_some());
+                match (pause == SETTINGS_EVERY, idle_at) {
+                    (true, Some(index)) => tokio::select! {
+                        () = next_tick(pause) => {}
+                        () = cluster.until_unconfirmed(index) => {}
+                    },
+                    (true, None) => next_tick(pause).await,
+                    (false, _) => tokio::time::sleep(pause).await,
                 }
-                let cluster = context.cluster.as_ref();
-                let id = context.volume;
                 // A writer only looks for new settings and requests, which is not worth a round of Raft heartbeats.
                 let is_routine = mount.pusher().is_some() && !views.borrow().has_request();
                 let tail = match is_routine {
@@ -173,29 +200,32 @@ impl Session {
                 };
                 // The log of a restored cluster may be shorter than the index that is known.
                 if !is_routine || cluster.began_anew() != began_anew {
-                    last = LastVolume::default();
+                    last_volume = LastRead(None);
+                    last_tail = LastRead(None);
                 }
+                let tail = last_tail.update(cluster, current_index(cluster), tail);
                 let asked = Instant::now();
-                let mut view = match VolumeView::read_with(tail, &mut last, cluster, id).await {
-                    Ok(view) => view,
-                    // Without an answer the old settings apply.
-                    Err(error) => {
-                        if error.kind() != ErrorKind::NoQuorum {
-                            failed_polls = FailedPolls::default();
-                        } else if failed_polls.add(asked, Instant::now()) {
-                            fetcher.note_metad_is_away();
-                        }
-                        // The role is checked under the lock of the age, so that no newer problem is overwritten.
-                        age.send_if_modified(|age| {
-                            let is_waiting = mount.role.get() == Role::Offline;
-                            if is_waiting {
-                                age.problem = waiting_text(&error.to_string());
+                let mut view =
+                    match VolumeView::read_with(tail, &mut last_volume, cluster, id).await {
+                        Ok(view) => view,
+                        // Without an answer the old settings apply.
+                        Err(error) => {
+                            if error.kind() != ErrorKind::NoQuorum {
+                                failed_polls = FailedPolls::default();
+                            } else if failed_polls.add(asked, Instant::now()) {
+                                fetcher.note_metad_is_away();
                             }
-                            is_waiting
-                        });
-                        continue;
-                    }
-                };
+                            // The role is checked under the lock of the age, so that no newer problem is overwritten.
+                            age.send_if_modified(|age| {
+                                let is_waiting = mount.role.get() == Role::Offline;
+                                if is_waiting {
+                                    age.problem = waiting_text(&error.to_string());
+                                }
+                                is_waiting
+                            });
+                            continue;
+                        }
+                    };
                 failed_polls = FailedPolls::default();
                 fetcher.note_metad_answers();
                 let volume = &view.volume;

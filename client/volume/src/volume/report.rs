@@ -11,7 +11,8 @@ use qsfs_proto::process::{self, REPORT_INTERVAL};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// Time after which a report is sent although nothing has changed. metad forgets a report after 10 seconds.
+/// Time after which a report is sent although nothing has changed, unless the renewals of the lease repeat it. metad
+/// forgets a report after 10 seconds.
 const REPEAT_AFTER: Duration = Duration::from_secs(5);
 
 /// The task that sends the reports of one mount.
@@ -73,7 +74,9 @@ impl MountReporter {
                 clock_ms: 0,
                 ..report.clone()
             };
-            delivered.take_if(|(old, at)| *old != without_clock || at.elapsed() >= REPEAT_AFTER);
+            let is_due =
+                |at: Instant| at.elapsed() >= REPEAT_AFTER && !self.metad.has_report(&report);
+            delivered.take_if(|(old, at)| *old != without_clock || is_due(*at));
             let now = Instant::now();
             // A failure is not logged here, because the lease renewal already logs that metad cannot be reached.
             if delivered.is_none() && self.metad.report(report).await.is_ok() {
