@@ -74,6 +74,8 @@ impl VolumeSpace {
     /// Returns the bytes that files may not fill. This reserve exists because compaction must write copies before it
     /// can free space.
     pub(crate) fn reserve_bytes(self, datafile_bytes: u64) -> u64 {
+        // After a new storage limit, the size of datafiles follows only with the next poll of the volume.
+        let datafile_bytes = datafile_bytes.min(self.datafile_bytes_max());
         reserve_bytes(self.total_bytes).max(datafile_bytes.saturating_mul(2))
     }
 
@@ -133,6 +135,16 @@ impl SpaceCheck {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// For seconds after a small storage limit was set, the reserve was larger than the volume and all writes failed.
+    #[test]
+    fn the_reserve_fits_a_volume_that_has_just_shrunk() {
+        let space = VolumeSpace {
+            total_bytes: 20 << 20,
+            left_bytes: 19 << 20,
+        };
+        assert!(space.reserve_bytes(64 << 20) < space.total_bytes / 2);
+    }
 
     #[test]
     fn writes_reduce_the_free_space_until_it_runs_out() {
