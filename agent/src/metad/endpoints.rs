@@ -14,7 +14,8 @@ use tokio_util::sync::CancellationToken;
 
 /// Time between two refreshes while three nodes or more are known.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(15);
-/// While nothing changes in the cluster, this many intervals pass between two refreshes.
+/// While nothing seems to change in the cluster, this many intervals pass between two refreshes. No refresh is needed
+/// while the leader confirms that its log has not grown.
 const IDLE_PAUSES: u32 = 4;
 /// Time between two refreshes while two nodes are known, when a third node is probably about to join.
 const REFRESH_INTERVAL_PAIR: Duration = Duration::from_secs(5);
@@ -82,10 +83,16 @@ impl EndpointRefresh {
                 2 => REFRESH_INTERVAL_PAIR,
                 _ => REFRESH_INTERVAL,
             };
-            for _ in 0..IDLE_PAUSES {
+            for pauses in 1_u32.. {
                 tokio::time::sleep(pause).await;
+                let is_due =
+                    pauses >= IDLE_PAUSES && self.client.confirmed_index() != Some(applied);
                 // The answers to the agent's reports show whether the log has grown, as it does with a new member.
-                if !is_answered || pause < REFRESH_INTERVAL || self.client.applied() != applied {
+                if is_due
+                    || !is_answered
+                    || pause < REFRESH_INTERVAL
+                    || self.client.applied() != applied
+                {
                     break;
                 }
             }

@@ -16,7 +16,7 @@ pub(crate) const FIRST_SAMPLE_AFTER: Duration = Duration::from_secs(60);
 pub(crate) const SAMPLE_INTERVAL: Duration = Duration::from_secs(240);
 /// The number of times in a row that the sample of an idle cluster is repeated instead of read. A read opens new
 /// connections, which take about 20 KB.
-const REPEATS_MAX: u32 = 6;
+const REPEATS_MAX: u32 = 14;
 pub(crate) const DAY_MS: u64 = 24 * 3_600_000;
 
 /// Sums over the cluster at one time.

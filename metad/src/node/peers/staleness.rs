@@ -2,8 +2,8 @@
 //!
 //! Every few seconds the node asks the leader for the commit index, which the leader returns after a majority has
 //! confirmed that it leads. Once that index is applied here, this node was up to date at the moment *before it asked*.
-//! If the leader answers from an earlier confirmation, the age of that is added. So the bound depends on no time of day,
-//! and neither a deposed leader nor a delayed message can make it too small.
+//! If the leader answers from an earlier confirmation, the age of that is added. So the bound depends on no time of
+//! day, and neither a deposed leader nor a delayed message can make it too small.
 //!
 //! The request carries the node's report about itself, and on the leader this task also computes the cluster's feature
 //! level. A request is sent early when the leader or the report has changed. Most requests leave the report out if the
