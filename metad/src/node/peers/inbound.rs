@@ -193,6 +193,10 @@ impl Inbound {
                 self.network.clocks.record(from.0, term, info.clock_ms);
             }
             self.network.record_info(from, info.heard_at(now_ms));
+            // The report of a node that returns may raise the level, without which every renewal is logged.
+            if self.consensus.leads() {
+                super::staleness::update_from_members(&self.consensus, &self.network);
+            }
         }
         let recent = self.consensus.recent_round();
         let (index, age) = match recent.filter(|_| request.is_routine()) {

@@ -111,7 +111,8 @@ pub(crate) async fn run(
     }
 }
 
-fn update_from_members(consensus: &Consensus, network: &Network) {
+/// Sets the feature level of the cluster from the reports of its members.
+pub(super) fn update_from_members(consensus: &Consensus, network: &Network) {
     let rows = consensus.machine().read(|state| state.members());
     let members = rows.unwrap_or_default();
     let levels = members.iter().map(|row| network.info_of(row.id));
