@@ -41,3 +41,5 @@ pub use crate::key::ObjectIds;
 
 #[doc(hidden)]
 pub use crate::compat::codec::*;
+#[doc(hidden)]
+pub use spare_buffers::{SharedSpareBuffers, SpareBuffers};

@@ -1,7 +1,7 @@
 //! Encoding: verifies a sealed local datafile, compresses and encrypts it, and writes the object to a spool. Two
 //! threads share the chunks, one group at a time.
 
-use super::spool::Spool;
+use super::spool::{GROUP_BUFFERS, Spool};
 use crate::fetch::GROUP_BYTES;
 use crate::store::LocalStore;
 use crate::store::append::meta_header;
@@ -112,6 +112,7 @@ pub(crate) fn encode_paced(
     let spool = spool.map_err(EncodeError::Spool)?;
     let plain = PlainReader { store, file };
     let sealer = ChunkSealer::new(key, ids, chunk_bytes);
+    let spare = GROUP_BUFFERS.join();
     let turn = Mutex::new(());
     let seal = |group: u32, buf: &mut Vec<u8>| -> SealedGroup {
         let paced = may_pause().then(|| (turn.lock(), Instant::now()));
@@ -119,9 +120,8 @@ pub(crate) fn encode_paced(
         let bytes = (file.bytes - offset).min(u64::from(GROUP_BYTES));
         buf.resize(usize::try_from(bytes).unwrap_or(usize::MAX), 0);
         plain.read(offset, buf)?;
-        let mut out = Vec::with_capacity(buf.len() + group_chunks as usize * TAG_BYTES);
+        let mut out = spare.take(sealer.sealed_bytes_max(buf.len()));
         let entries = sealer.seal_run(group * group_chunks, buf, &mut out)?;
-        out.shrink_to_fit();
         if let Some((_turn, begun)) = paced {
             std::thread::sleep(pause_after(begun));
         }
@@ -151,7 +151,7 @@ pub(crate) fn encode_paced(
                 odd.recv().map_err(|_| EncodeError::Thread)??
             };
             let end = at + bytes.len() as u64;
-            spool.put(bytes, at).map_err(EncodeError::Spool)?;
+            spool.put(bytes, at, &spare).map_err(EncodeError::Spool)?;
             at = end;
             entries.extend(group_entries);
         }

@@ -7,7 +7,7 @@
 //! Copies that compaction has made hold only data that is committed already. While programs use the mount, they are
 //! pushed piece by piece with pauses and as background traffic, unless something waits for them.
 
-use super::spool::Spool;
+use super::spool::{GROUP_BUFFERS, Spool};
 use super::transfer::{
     PLACEMENTS_MAX, ROW_BYTES_MAX, StoredStripe, TransferContext, TransferError,
 };
@@ -19,7 +19,9 @@ use parking_lot::Mutex;
 use qsfs_link::Class;
 use qsfs_proto::api::MetadError;
 use qsfs_zdb::client::ClientError;
-use qsfs_zstor::codec::{EncodedPiece, PIECE_BYTES, ShardHashes, Stripe, StripeEncoder};
+use qsfs_zstor::codec::{
+    EncodedPiece, PIECE_BYTES, ShardHashes, SpareBuffers, Stripe, StripeEncoder,
+};
 use qsfs_zstor::id::{BackendId, Epoch, ShardHash};
 use qsfs_zstor::placement::{Placement, choose};
 use qsfs_zstor::policy::{Geometry, Policy};
@@ -71,7 +73,14 @@ pub(super) struct Upload {
     stripe: Stripe,
     encoder: Arc<StripeEncoder>,
     spool: Arc<Spool>,
+    group_buffers: SpareBuffers,
     progress: Mutex<Progress>,
+}
+
+impl Drop for Upload {
+    fn drop(&mut self) {
+        self.spool.recycle(&self.group_buffers);
+    }
 }
 
 struct Progress {
@@ -94,6 +103,7 @@ impl Upload {
             stripe,
             encoder: Arc::new(StripeEncoder::new(stripe)),
             spool: Arc::new(spool),
+            group_buffers: GROUP_BUFFERS.join(),
             progress: Mutex::new(Progress {
                 hashes: ShardHashes::new(&stripe),
                 stored: BTreeMap::new(),

@@ -146,12 +146,29 @@ impl ChunkSealer {
         plain: &[u8],
         out: &mut Vec<u8>,
     ) -> Result<ChunkEntry, ChunkError> {
-        self.seal_chunk(chunk, plain, out, true)
+        let start = out.len();
+        out.resize(start + plain.len() + TAG_BYTES, 0);
+        let sealed = self.seal_chunk(chunk, plain, &mut out[start..], true);
+        out.truncate(
+            start
+                + sealed
+                    .as_ref()
+                    .map_or(0, |entry| entry.cipher_bytes as usize),
+        );
+        sealed
     }
 
-    /// Like [`Self::seal`], for consecutive chunks from number `first` on. After a chunk that did not compress, the
-    /// following ones are not tried while they look random, because films and photos would spend more time in zstd
-    /// than in the cipher.
+    /// The most bytes that [`Self::seal_run`] makes of this many.
+    #[doc(hidden)]
+    pub const fn sealed_bytes_max(&self, plain_bytes: usize) -> usize {
+        plain_bytes + plain_bytes.div_ceil(self.chunk_bytes) * TAG_BYTES
+    }
+
+    /// Like [`Self::seal`], for consecutive chunks from number `first` on. They replace the contents of `out`, which
+    /// should already have the length [`Self::sealed_bytes_max`].
+    ///
+    /// After a chunk that did not compress, the following ones are not tried while they look random, because films and
+    /// photos would spend more time in zstd than in the cipher.
     #[doc(hidden)]
     pub fn seal_run(
         &self,
@@ -159,20 +176,26 @@ impl ChunkSealer {
         plain: &[u8],
         out: &mut Vec<u8>,
     ) -> Result<Vec<ChunkEntry>, ChunkError> {
+        out.resize(self.sealed_bytes_max(plain.len()), 0);
         let mut entries: Vec<ChunkEntry> = Vec::new();
+        let mut end = 0;
         for (chunk, plain) in (first..).zip(plain.chunks(self.chunk_bytes)) {
             let may_compress =
                 entries.last().is_none_or(|last| last.compressed) || !looks_random(plain);
-            entries.push(self.seal_chunk(chunk, plain, out, may_compress)?);
+            let entry = self.seal_chunk(chunk, plain, &mut out[end..], may_compress)?;
+            end += entry.cipher_bytes as usize;
+            entries.push(entry);
         }
+        out.truncate(end);
         Ok(entries)
     }
 
+    /// Writes the sealed chunk to the start of `out`, which has room for the plaintext and a tag.
     fn seal_chunk(
         &self,
         chunk: u32,
         plain: &[u8],
-        out: &mut Vec<u8>,
+        out: &mut [u8],
         may_compress: bool,
     ) -> Result<ChunkEntry, ChunkError> {
         if plain.is_empty() || plain.len() > self.chunk_bytes {
@@ -182,35 +205,36 @@ impl ChunkSealer {
                 max: self.chunk_bytes,
             });
         }
-        let start = out.len();
-        out.reserve(plain.len() + TAG_BYTES);
-        let compressed = may_compress && self.compress(chunk, plain, out)?;
-        if !compressed {
-            out.truncate(start);
-            out.extend_from_slice(plain);
-        }
-        let tag = self
-            .aead
-            .seal_in_place_separate_tag(
-                nonce(chunk),
-                additional_data(chunk, plain.len(), compressed),
-                &mut out[start..],
-            )
-            .expect("a chunk is far below the cipher's limit");
-        out.extend_from_slice(tag.as_ref());
-        let cipher_bytes = u32::try_from(out.len() - start).expect("at most CHUNK_BYTES_MAX + tag");
+        let compressed_bytes = match may_compress {
+            true => self.compress(chunk, plain, out)?,
+            false => None,
+        };
+        let compressed = compressed_bytes.is_some();
+        let bytes = compressed_bytes.unwrap_or(plain.len());
+        let (cipher, tag) = out[..bytes + TAG_BYTES].split_at_mut(bytes);
+        let aad = additional_data(chunk, plain.len(), compressed);
+        let (aead, nonce) = (&self.aead, nonce(chunk));
+        let sealed = match compressed {
+            true => aead.seal_in_place_scatter(nonce, aad, cipher, &[], tag),
+            false => aead.seal_out_of_place_scatter(nonce, aad, plain, cipher, &[], tag),
+        };
+        sealed.expect("a chunk is far below the cipher's limit");
         Ok(ChunkEntry {
-            cipher_bytes,
+            cipher_bytes: u32::try_from(bytes + TAG_BYTES).expect("at most CHUNK_BYTES_MAX + tag"),
             compressed,
         })
     }
 
-    /// Appends the compressed chunk and returns true if it is small enough. Otherwise `out` may contain garbage at its
-    /// end.
-    fn compress(&self, chunk: u32, plain: &[u8], out: &mut Vec<u8>) -> Result<bool, ChunkError> {
+    /// Writes the compressed chunk to the start of `out`, and returns its length if that is small enough.
+    fn compress(
+        &self,
+        chunk: u32,
+        plain: &[u8],
+        out: &mut [u8],
+    ) -> Result<Option<usize>, ChunkError> {
         let room = plain.len() - plain.len().div_ceil(MIN_SAVING);
         if room == 0 {
-            return Ok(false);
+            return Ok(None);
         }
         let level = match self.chunk_bytes < CHUNK_BYTES as usize {
             true => ZSTD_LEVEL_OF_SMALL_CHUNKS,
@@ -223,15 +247,10 @@ impl ChunkSealer {
                 reason: error.to_string(),
             })?,
         };
-        let start = out.len();
-        out.resize(start + room, 0);
         // The only error is that the result does not fit; the chunk is then stored uncompressed.
-        let written = context.compress_to_buffer(plain, &mut out[start..]).ok();
+        let written = context.compress_to_buffer(plain, &mut out[..room]).ok();
         self.contexts.put_back(context);
-        if let Some(bytes) = written {
-            out.truncate(start + bytes);
-        }
-        Ok(written.is_some())
+        Ok(written)
     }
 }
 
@@ -282,10 +301,35 @@ impl ChunkOpener {
     ) -> Result<Vec<u8>, ChunkError> {
         let opened = self.decrypt(chunk, entry, plain_bytes, &mut cipher)?;
         cipher.truncate(opened);
-        match entry.compressed {
-            true => self.decompress(chunk, &cipher, plain_bytes),
-            false => Ok(cipher),
+        if !entry.compressed {
+            return Ok(cipher);
         }
+        let mut plain = vec![0; plain_bytes];
+        decompress(chunk, &cipher, &mut plain)?;
+        Ok(plain)
+    }
+
+    /// Like [`Self::open`], but fills `plain` with the result, which saves a copy. After an error, `plain` has
+    /// arbitrary content.
+    #[doc(hidden)]
+    pub fn open_into(
+        &self,
+        chunk: u32,
+        entry: ChunkEntry,
+        cipher: &[u8],
+        plain: &mut [u8],
+    ) -> Result<(), ChunkError> {
+        if entry.compressed {
+            let mut packed = cipher.to_vec();
+            let opened = self.decrypt(chunk, entry, plain.len(), &mut packed)?;
+            return decompress(chunk, &packed[..opened], plain);
+        }
+        check_lengths(chunk, entry, plain.len(), cipher)?;
+        let (cipher, tag) = cipher.split_at(plain.len());
+        let aad = additional_data(chunk, plain.len(), false);
+        self.aead
+            .open_separate_gather(nonce(chunk), aad, cipher, tag, plain)
+            .map_err(|_| ChunkError::Unauthentic { chunk })
     }
 
     /// Authenticates and decrypts a chunk in place, without decompressing it. Returns the length of the result, which
@@ -297,26 +341,7 @@ impl ChunkOpener {
         plain_bytes: usize,
         cipher: &mut [u8],
     ) -> Result<usize, ChunkError> {
-        if plain_bytes == 0 || plain_bytes > CHUNK_BYTES_MAX as usize {
-            let max = CHUNK_BYTES_MAX as usize;
-            return Err(ChunkError::PlainBytes {
-                chunk,
-                got: plain_bytes,
-                max,
-            });
-        }
-        let want = if entry.compressed {
-            entry.cipher_bytes as usize
-        } else {
-            plain_bytes + TAG_BYTES
-        };
-        if cipher.len() != want || entry.cipher_bytes as usize != want {
-            return Err(ChunkError::CipherBytes {
-                chunk,
-                got: cipher.len(),
-                want,
-            });
-        }
+        check_lengths(chunk, entry, plain_bytes, cipher)?;
         let aad = additional_data(chunk, plain_bytes, entry.compressed);
         let opened = self
             .aead
@@ -324,32 +349,56 @@ impl ChunkOpener {
             .map_err(|_| ChunkError::Unauthentic { chunk })?;
         Ok(opened.len())
     }
+}
 
-    fn decompress(
-        &self,
-        chunk: u32,
-        packed: &[u8],
-        plain_bytes: usize,
-    ) -> Result<Vec<u8>, ChunkError> {
-        let failed = |error: std::io::Error| ChunkError::Zstd {
+fn check_lengths(
+    chunk: u32,
+    entry: ChunkEntry,
+    plain_bytes: usize,
+    cipher: &[u8],
+) -> Result<(), ChunkError> {
+    if plain_bytes == 0 || plain_bytes > CHUNK_BYTES_MAX as usize {
+        let max = CHUNK_BYTES_MAX as usize;
+        return Err(ChunkError::PlainBytes {
             chunk,
-            reason: error.to_string(),
-        };
-        let mut context = match DECOMPRESSORS.take() {
-            Some(context) => context,
-            None => Decompressor::new().map_err(failed)?,
-        };
-        let mut plain = vec![0; plain_bytes];
-        let result = context.decompress_to_buffer(packed, &mut plain[..]);
-        DECOMPRESSORS.put_back(context);
-        let got = result.map_err(failed)?;
-        if got != plain_bytes {
-            return Err(ChunkError::PlainBytes {
-                chunk,
-                got,
-                max: plain_bytes,
-            });
-        }
-        Ok(plain)
+            got: plain_bytes,
+            max,
+        });
     }
+    let want = if entry.compressed {
+        entry.cipher_bytes as usize
+    } else {
+        plain_bytes + TAG_BYTES
+    };
+    if cipher.len() != want || entry.cipher_bytes as usize != want {
+        return Err(ChunkError::CipherBytes {
+            chunk,
+            got: cipher.len(),
+            want,
+        });
+    }
+    Ok(())
+}
+
+/// Fills the whole of `plain`, or fails.
+fn decompress(chunk: u32, packed: &[u8], plain: &mut [u8]) -> Result<(), ChunkError> {
+    let failed = |error: std::io::Error| ChunkError::Zstd {
+        chunk,
+        reason: error.to_string(),
+    };
+    let mut context = match DECOMPRESSORS.take() {
+        Some(context) => context,
+        None => Decompressor::new().map_err(failed)?,
+    };
+    let result = context.decompress_to_buffer(packed, plain);
+    DECOMPRESSORS.put_back(context);
+    let got = result.map_err(failed)?;
+    if got != plain.len() {
+        return Err(ChunkError::PlainBytes {
+            chunk,
+            got,
+            max: plain.len(),
+        });
+    }
+    Ok(())
 }

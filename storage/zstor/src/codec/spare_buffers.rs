@@ -1,34 +1,78 @@
-//! Buffers of pieces that were sent, kept for the next pieces. A new buffer would have to be filled with zeros first,
-//! which takes as long as computing the parity.
+//! Large buffers that were used, kept for the next use. A new buffer would have to be filled with zeros first, and
+//! often costs a page fault for every 4 KiB. That takes longer than computing the parity of its bytes.
 
 use bytes::Bytes;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 
-/// Limit on the kept buffers: two rows of 4+4.
-const BUFFERS_MAX: usize = 16;
+#[derive(Debug)]
+struct Buffers {
+    limit: usize,
+    kept: Mutex<Vec<Vec<u8>>>,
+}
 
-type Buffers = Mutex<Vec<Vec<u8>>>;
-
-/// The buffers are freed when this is dropped.
-#[derive(Default)]
-pub(super) struct SpareBuffers(Arc<Buffers>);
+/// Buffers of similar size. Clones share them, and they are freed when the last clone is dropped.
+#[derive(Debug, Clone)]
+pub struct SpareBuffers(Arc<Buffers>);
 
 impl SpareBuffers {
+    /// Creates an empty set that keeps at most `limit` buffers.
+    pub fn new(limit: usize) -> Self {
+        Self(Arc::new(Buffers {
+            limit,
+            kept: Mutex::default(),
+        }))
+    }
+
     /// Returns a buffer of this length with arbitrary content.
-    pub(super) fn take(&self, bytes: usize) -> Vec<u8> {
-        let spare = self.0.lock().unwrap_or_else(PoisonError::into_inner).pop();
+    pub fn take(&self, bytes: usize) -> Vec<u8> {
+        let kept = &self.0.kept;
+        let spare = kept.lock().unwrap_or_else(PoisonError::into_inner).pop();
         let mut buffer = spare.unwrap_or_default();
         buffer.reserve_exact(bytes.saturating_sub(buffer.len()));
         buffer.resize(bytes, 0);
         buffer
     }
 
-    /// Returns the bytes of a buffer, which becomes a spare one when nothing refers to them any more.
-    pub(super) fn lend(&self, buffer: Vec<u8>) -> Bytes {
+    /// Keeps a buffer for a later [`Self::take`], or frees it if the limit is reached.
+    pub fn give_back(&self, buffer: Vec<u8>) {
+        let mut kept = self.0.kept.lock().unwrap_or_else(PoisonError::into_inner);
+        if kept.len() < self.0.limit {
+            kept.push(buffer);
+        }
+    }
+
+    /// Returns the bytes of a buffer, which is given back when nothing refers to them any more.
+    pub fn lend(&self, buffer: Vec<u8>) -> Bytes {
         Bytes::from_owner(LentBuffer {
             buffer,
             spare: Arc::downgrade(&self.0),
         })
+    }
+}
+
+/// Gives the same [`SpareBuffers`] to all jobs that overlap in time. A long series of jobs then reuses its buffers, and
+/// an idle process keeps none.
+#[derive(Debug)]
+pub struct SharedSpareBuffers {
+    limit: usize,
+    in_use: Mutex<Weak<Buffers>>,
+}
+
+impl SharedSpareBuffers {
+    /// At most `limit` buffers will be kept.
+    pub const fn new(limit: usize) -> Self {
+        Self {
+            limit,
+            in_use: Mutex::new(Weak::new()),
+        }
+    }
+
+    /// Returns the buffers of the jobs in progress, or an empty set if there is no such job.
+    pub fn join(&self) -> SpareBuffers {
+        let mut in_use = self.in_use.lock().unwrap_or_else(PoisonError::into_inner);
+        let spare = (in_use.upgrade()).map_or_else(|| SpareBuffers::new(self.limit), SpareBuffers);
+        *in_use = Arc::downgrade(&spare.0);
+        spare
     }
 }
 
@@ -46,10 +90,35 @@ impl AsRef<[u8]> for LentBuffer {
 impl Drop for LentBuffer {
     fn drop(&mut self) {
         if let Some(spare) = self.spare.upgrade() {
-            let mut spare = spare.lock().unwrap_or_else(PoisonError::into_inner);
-            if spare.len() < BUFFERS_MAX {
-                spare.push(std::mem::take(&mut self.buffer));
-            }
+            SpareBuffers(spare).give_back(std::mem::take(&mut self.buffer));
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{SharedSpareBuffers, SpareBuffers};
+
+    #[test]
+    fn a_lent_buffer_is_reused_only_when_nothing_refers_to_it() {
+        let spare = SpareBuffers::new(1);
+        let part = spare.lend(vec![7; 4]).slice(1..2);
+        assert_eq!(spare.take(4), [0; 4]);
+        drop(part);
+        spare.give_back(vec![8; 4]);
+        assert_eq!([spare.take(5), spare.take(1)], [&[7, 7, 7, 7, 0][..], &[0]]);
+    }
+
+    #[test]
+    fn buffers_pass_between_overlapping_jobs_and_are_freed_after_the_last() {
+        let shared = SharedSpareBuffers::new(2);
+        let first = shared.join();
+        first.give_back(vec![1]);
+        first.give_back(vec![2]);
+        let second = shared.join();
+        drop(first);
+        assert_eq!(shared.join().take(1), [2]);
+        drop(second);
+        assert_eq!(shared.join().take(1), [0]);
     }
 }

@@ -10,13 +10,16 @@
 use crate::codec::layout::{Layout, LayoutError};
 use crate::codec::object::{ObjectError, ObjectHeader};
 use crate::codec::reed_solomon::{CoderError, StripeCoder};
-use crate::codec::spare_buffers::SpareBuffers;
+use crate::codec::spare_buffers::{SharedSpareBuffers, SpareBuffers};
 use crate::id::{BackendId, ShardHash};
 use crate::key::ObjectIds;
 use crate::key::VolumeKey;
 use crate::piece::{PIECE_HEADER_BYTES, PieceHeader, PieceKey, finish_piece};
 use crate::record::{EncodingRecord, Shard, ShardState};
 use bytes::Bytes;
+
+/// The buffers of pieces that were sent. A push has up to 48 pieces in memory.
+static PIECE_BUFFERS: SharedSpareBuffers = SharedSpareBuffers::new(48);
 
 /// Sizes that do not describe a stripe.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -255,7 +258,7 @@ impl StripeEncoder {
         Self {
             stripe,
             coder: StripeCoder::new(stripe.layout.geometry()),
-            buffers: SpareBuffers::default(),
+            buffers: PIECE_BUFFERS.join(),
         }
     }
 

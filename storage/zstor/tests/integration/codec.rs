@@ -504,7 +504,8 @@ fn a_run_skips_compression_only_while_chunks_look_random() {
         &vec![0; 100],
     ];
     let plain: Vec<u8> = chunks.iter().flat_map(|chunk| chunk.to_vec()).collect();
-    let mut sealed = Vec::new();
+    // The buffer has served another group before.
+    let mut sealed = vec![0xa5; 4 * CHUNK];
     let sealer = ChunkSealer::new(&key(), &ids(), CHUNK.try_into().unwrap());
     let entries = sealer.seal_run(7, &plain, &mut sealed).unwrap();
     let compressed: Vec<_> = entries.iter().map(|entry| entry.compressed).collect();
@@ -513,6 +514,32 @@ fn a_run_skips_compression_only_while_chunks_look_random() {
     for ((number, entry), chunk) in (7..).zip(entries).zip(chunks) {
         let cipher = sealed.drain(..entry.cipher_bytes as usize).collect();
         assert!(opener.open(number, entry, chunk.len(), cipher).unwrap() == *chunk);
+    }
+    assert!(sealed.is_empty());
+}
+
+#[test]
+fn a_chunk_opens_into_a_used_buffer_unless_anything_about_it_is_wrong() {
+    let (sealer, opener) = (
+        ChunkSealer::new(&key(), &ids(), 256),
+        ChunkOpener::new(&key(), &ids()),
+    );
+    for (plain, compressed) in [(Vec::from_iter(0..=255), false), (vec![7; 256], true)] {
+        let mut cipher = Vec::new();
+        let entry = sealer.seal(3, &plain, &mut cipher).unwrap();
+        assert_eq!(entry.compressed, compressed);
+        let open = |number, cipher: &[u8], bytes| {
+            let mut buffer = vec![0xa5; bytes];
+            let opened = opener.open_into(number, entry, cipher, &mut buffer);
+            opened.map(|()| buffer)
+        };
+        assert_eq!(open(3, &cipher, 256), Ok(plain));
+        assert!(open(4, &cipher, 256).is_err() && open(3, &cipher, 255).is_err());
+        for at in 0..cipher.len() {
+            let mut damaged = cipher.clone();
+            damaged[at] ^= 1;
+            assert!(open(3, &damaged, 256).is_err() && open(3, &cipher[..at], 256).is_err());
+        }
     }
 }
 
