@@ -48,7 +48,9 @@ use qsfs_fs::store_api::StoreError;
 use qsfs_link::Class;
 use qsfs_proto::ErrorKind;
 use qsfs_proto::api::MetadError;
-use qsfs_zstor::codec::{ChunkError, ObjectError, PIECE_BYTES, StripeError, TooFewShards};
+use qsfs_zstor::codec::{
+    ChunkError, ObjectError, PIECE_BYTES, SpareBuffers, StripeError, TooFewShards,
+};
 use qsfs_zstor::id::{BackendId, DatafileId, Stream, VolumeId};
 use qsfs_zstor::key::VolumeKey;
 use qsfs_zstor::record::EncodingRecord;
@@ -190,6 +192,8 @@ pub struct Fetcher {
     object_flights: Flights<(DatafileId, Class), ObjectResult>,
     record_flights: Flights<DatafileId, Result<EncodingRecord, FetchError>>,
     chunks: Mutex<ByteCache<ChunksKey>>,
+    /// The buffers of groups that have left `chunks`.
+    group_buffers: SpareBuffers,
     chunk_flights: Flights<ChunksKey, ChunkResult>,
     /// The cache on the local disk, if the fetcher belongs to a mount.
     cache: OnceLock<Arc<Cache>>,
@@ -229,6 +233,7 @@ impl Fetcher {
             object_flights: Flights::default(),
             record_flights: Flights::default(),
             chunks: Mutex::new(ByteCache::new(CHUNK_CACHE_BYTES)),
+            group_buffers: SpareBuffers::new(READ_AHEAD_CHUNKS as usize),
             chunk_flights: Flights::default(),
             cache: OnceLock::new(),
             reachability: reach::Reachability::default(),
@@ -445,7 +450,7 @@ impl Fetcher {
         let (object, cipher) = self
             .read_object(object, range.clone(), class, transfer)
             .await?;
-        let open = |cipher| open_chunks(&object, chunks.clone(), cipher);
+        let open = |cipher| self.open_chunks(&object, chunks.clone(), cipher);
         match open(cipher).await {
             Err(FetchError::Chunk(error)) => {
                 let opened = self.read_around_forgery(&object, range, class, open).await;
@@ -453,6 +458,18 @@ impl Fetcher {
             }
             opened => opened,
         }
+    }
+
+    async fn open_chunks(
+        &self,
+        object: &Arc<Object>,
+        chunks: Chunks,
+        cipher: Vec<Bytes>,
+    ) -> ChunkResult {
+        let (object, spare) = (Arc::clone(object), self.group_buffers.clone());
+        let open = move || object.open_chunks(chunks, &cipher, &spare);
+        let opened = tokio::task::spawn_blocking(open).await;
+        Ok(opened.map_err(|_| FetchError::Lost)??)
     }
 
     /// Returns a datafile's record and object header, from memory if they are known.
@@ -548,13 +565,4 @@ impl Fetcher {
         }
         found.ok_or(FetchError::NoRecord(id))
     }
-}
-
-async fn open_chunks(object: &Arc<Object>, chunks: Chunks, cipher: Vec<Bytes>) -> ChunkResult {
-    let object = Arc::clone(object);
-    let open = move || object.open_chunks(chunks, &cipher);
-    let opened = tokio::task::spawn_blocking(open)
-        .await
-        .map_err(|_| FetchError::Lost)?;
-    Ok(Bytes::from(opened?))
 }

@@ -6,11 +6,12 @@ use super::small_reads::ChunkRun;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use qsfs_zstor::codec::{
-    ChunkError, ChunkOpener, ObjectError, ObjectHeader, Stripe, StripeError, TAG_BYTES,
+    ChunkError, ChunkOpener, ObjectError, ObjectHeader, SpareBuffers, Stripe, StripeError,
 };
 use qsfs_zstor::id::DatafileId;
 use qsfs_zstor::key::VolumeKey;
 use qsfs_zstor::record::EncodingRecord;
+use std::borrow::Cow;
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -168,30 +169,28 @@ impl Object {
         &self,
         chunks: Chunks,
         parts: &[Bytes],
-    ) -> Result<Vec<u8>, ChunkError> {
+        spare: &SpareBuffers,
+    ) -> Result<Bytes, ChunkError> {
         let OpenedHeader { header, opener, .. } = self.opened();
         let plain_bytes = chunks.clone().map(|chunk| header.plain_bytes_of(chunk));
-        let mut plain = Vec::with_capacity(plain_bytes.sum::<usize>() + TAG_BYTES);
+        let plain_bytes = plain_bytes.sum::<usize>();
+        // The cache of chunks counts lengths, so nothing shorter may occupy the buffer of a group.
+        let is_whole_group = plain_bytes == GROUP_BYTES as usize;
+        let mut plain = match is_whole_group {
+            true => spare.take(plain_bytes),
+            false => vec![0; plain_bytes],
+        };
         let mut parts: Vec<&[u8]> = parts.iter().map(|part| &part[..]).collect();
-        // Each chunk is copied once, and decrypted in place while it is still in the processor's cache.
-        for chunk in chunks {
-            let (entry, bytes) = (header.entry(chunk), header.plain_bytes_of(chunk));
-            let start = plain.len();
-            let end = start + entry.cipher_bytes as usize;
-            for part in &mut parts {
-                let (taken, rest) = part.split_at(part.len().min(end - plain.len()));
-                plain.extend_from_slice(taken);
-                *part = rest;
-            }
-            if entry.compressed {
-                let opened = opener.open(chunk, entry, bytes, plain.split_off(start))?;
-                plain.extend_from_slice(&opened);
-            } else {
-                opener.decrypt(chunk, entry, bytes, &mut plain[start..])?;
-                plain.truncate(start + bytes);
-            }
+        let places = plain.chunks_mut(header.chunk_bytes() as usize);
+        for (chunk, place) in chunks.zip(places) {
+            let entry = header.entry(chunk);
+            let cipher = take_from(&mut parts, entry.cipher_bytes as usize);
+            opener.open_into(chunk, entry, &cipher, place)?;
         }
-        Ok(plain)
+        Ok(match is_whole_group {
+            true => spare.lend(plain),
+            false => plain.into(),
+        })
     }
 
     /// Returns the state that recognises sequential reads of the object.
@@ -202,5 +201,36 @@ impl Object {
     /// Returns the state that recognises small reads which go through the object in order.
     pub(super) fn chunk_run(&self) -> &Mutex<ChunkRun> {
         &self.opened().chunk_run
+    }
+}
+
+/// Removes this many bytes from the front of the parts, or all that are left. They are copied only if they lie in
+/// several parts.
+fn take_from<'a>(parts: &mut [&'a [u8]], bytes: usize) -> Cow<'a, [u8]> {
+    let mut taken = Cow::Borrowed(&[][..]);
+    for part in parts {
+        let (front, rest) = part.split_at(part.len().min(bytes - taken.len()));
+        *part = rest;
+        if taken.is_empty() {
+            taken = Cow::Borrowed(front);
+        } else if !front.is_empty() {
+            taken.to_mut().extend_from_slice(front);
+        }
+    }
+    taken
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Cow, take_from};
+
+    #[test]
+    fn only_bytes_in_several_parts_are_copied() {
+        let mut parts = [&b"abc"[..], b"de", b"f", b"ghi", b"j"];
+        assert!(matches!(take_from(&mut parts, 3), Cow::Borrowed(b"abc")));
+        assert!(matches!(take_from(&mut parts, 1), Cow::Borrowed(b"d")));
+        assert_eq!(*take_from(&mut parts, 3), *b"efg");
+        assert_eq!(*take_from(&mut parts, 9), *b"hij");
+        assert!(take_from(&mut parts, 1).is_empty());
     }
 }
