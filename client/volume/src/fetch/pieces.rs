@@ -1,12 +1,13 @@
 //! Carries out the [`Schedule`]: observes the backends, fetches and verifies pieces, and reports bad pieces.
 
-use super::schedule::{PieceRequest, Schedule, Want};
+use super::schedule::{Need, PieceRequest, Schedule, Want};
 use super::speeds::Observation;
 use super::{FetchError, Fetcher, Object, PieceFailure};
 use bytes::Bytes;
 use futures::FutureExt;
 use futures::stream::{FuturesUnordered, StreamExt};
 use parking_lot::Mutex;
+use qsfs_link::Class;
 use qsfs_zdb::client::ClientError;
 use qsfs_zstor::codec::PieceRef;
 use qsfs_zstor::id::BackendId;
@@ -23,11 +24,18 @@ use tracing::Instrument;
 /// Time between two samples of the backends' speed while requests are in progress.
 pub(super) const LOOK_EVERY: Duration = Duration::from_millis(50);
 
-/// The schedule, and the signal that wakes the task which runs the schedule's steps.
+/// Pause between two steps while only read-ahead progresses. A step looks at all wanted pieces, so one for every piece
+/// that arrives would take a tenth of the processor time here. The windows of the backends have slack for the pause.
+const STEP_PAUSE: Duration = Duration::from_millis(8);
+
+/// The schedule, and the signals that wake the task which runs the schedule's steps.
 #[derive(Debug)]
 pub(super) struct Pieces {
     pub(super) schedule: Mutex<Schedule>,
+    /// A step is needed at once.
     changed: Arc<Notify>,
+    /// A step is needed after [`STEP_PAUSE`].
+    progressed: Arc<Notify>,
     /// Changes only under the lock of the schedule, which from then on gets no piece that was not checked.
     checks_hashes: AtomicBool,
 }
@@ -37,6 +45,7 @@ impl Pieces {
         Self {
             schedule: Mutex::default(),
             changed: Arc::default(),
+            progressed: Arc::default(),
             checks_hashes: AtomicBool::new(false),
         }
     }
@@ -53,11 +62,16 @@ impl Pieces {
 
     /// Starts the task that runs the schedule's steps. The task ends when the fetcher is dropped.
     pub(super) fn start(&self, fetcher: Weak<Fetcher>) {
-        let changed = Arc::clone(&self.changed);
+        let (changed, progressed) = (Arc::clone(&self.changed), Arc::clone(&self.progressed));
         tokio::spawn(async move {
             while let Some(is_busy) = fetcher.upgrade().map(|fetcher| fetcher.step()) {
+                let progressed = async {
+                    tokio::time::sleep(STEP_PAUSE).await;
+                    progressed.notified().await;
+                };
                 tokio::select! {
                     () = changed.notified() => {}
+                    () = progressed => {}
                     () = tokio::time::sleep(LOOK_EVERY), if is_busy => {}
                 }
             }
@@ -68,9 +82,17 @@ impl Pieces {
     pub(super) fn want(&self, wants: impl IntoIterator<Item = Want>) {
         let mut schedule = self.schedule.lock();
         for want in wants {
+            let is_urgent = matches!(want.need, Need::Waiter(_));
             if schedule.want(want) {
-                self.changed.notify_one();
+                self.ask_for_step(is_urgent);
             }
+        }
+    }
+
+    fn ask_for_step(&self, is_urgent: bool) {
+        match is_urgent {
+            true => self.changed.notify_one(),
+            false => self.progressed.notify_one(),
         }
     }
 }
@@ -130,11 +152,11 @@ impl Fetcher {
                 if let Err(failure) = &outcome {
                     self.note_failure(&request.object, request.piece, failure);
                 }
+                let is_urgent = outcome.is_err() || request.class == Class::Read;
                 schedule.complete(&request, outcome);
-                break;
+                return self.pieces.ask_for_step(is_urgent);
             }
         }
-        self.pieces.changed.notify_one();
     }
 
     /// Reports a shard that is missing or corrupt.
