@@ -48,10 +48,9 @@ use qsfs_fs::store_api::StoreError;
 use qsfs_link::Class;
 use qsfs_proto::ErrorKind;
 use qsfs_proto::api::MetadError;
-use qsfs_zstor::codec::{
-    ChunkError, ObjectError, PIECE_BYTES, SpareBuffers, StripeError, TooFewShards,
-};
+use qsfs_zstor::codec::{ChunkError, ObjectError, PIECE_BYTES, StripeError, TooFewShards};
 use qsfs_zstor::id::{BackendId, DatafileId, Stream, VolumeId};
+use qsfs_zstor::internal::SpareBuffers;
 use qsfs_zstor::key::VolumeKey;
 use qsfs_zstor::record::EncodingRecord;
 use range::Transfer;

@@ -19,7 +19,7 @@ mod object;
 mod read_plan;
 mod recover;
 mod reed_solomon;
-mod spare_buffers;
+pub(crate) mod spare_buffers;
 mod stripe;
 
 pub use chunk::{
@@ -41,5 +41,3 @@ pub use crate::key::ObjectIds;
 
 #[doc(hidden)]
 pub use crate::compat::codec::*;
-#[doc(hidden)]
-pub use spare_buffers::{SharedSpareBuffers, SpareBuffers};

@@ -15,6 +15,8 @@
 pub mod codec;
 mod compat;
 pub mod id;
+#[doc(hidden)]
+pub mod internal;
 pub mod key;
 pub mod piece;
 pub mod placement;

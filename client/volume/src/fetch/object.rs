@@ -5,10 +5,9 @@ use super::ahead::Streak;
 use super::small_reads::ChunkRun;
 use bytes::Bytes;
 use parking_lot::Mutex;
-use qsfs_zstor::codec::{
-    ChunkError, ChunkOpener, ObjectError, ObjectHeader, SpareBuffers, Stripe, StripeError,
-};
+use qsfs_zstor::codec::{ChunkError, ChunkOpener, ObjectError, ObjectHeader, Stripe, StripeError};
 use qsfs_zstor::id::DatafileId;
+use qsfs_zstor::internal::SpareBuffers;
 use qsfs_zstor::key::VolumeKey;
 use qsfs_zstor::record::EncodingRecord;
 use std::borrow::Cow;

@@ -6,7 +6,7 @@
 use crate::fetch::GROUP_BYTES;
 use parking_lot::RwLock;
 use qsfs_disk::media::{Media, MediaFile, OpenMode};
-use qsfs_zstor::codec::{SharedSpareBuffers, SpareBuffers};
+use qsfs_zstor::internal::{SharedSpareBuffers, SpareBuffers};
 use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;

@@ -19,10 +19,9 @@ use parking_lot::Mutex;
 use qsfs_link::Class;
 use qsfs_proto::api::MetadError;
 use qsfs_zdb::client::ClientError;
-use qsfs_zstor::codec::{
-    EncodedPiece, PIECE_BYTES, ShardHashes, SpareBuffers, Stripe, StripeEncoder,
-};
+use qsfs_zstor::codec::{EncodedPiece, PIECE_BYTES, ShardHashes, Stripe, StripeEncoder};
 use qsfs_zstor::id::{BackendId, Epoch, ShardHash};
+use qsfs_zstor::internal::SpareBuffers;
 use qsfs_zstor::placement::{Placement, choose};
 use qsfs_zstor::policy::{Geometry, Policy};
 use qsfs_zstor::record::EncodingRecord;

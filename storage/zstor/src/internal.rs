@@ -1,0 +1,3 @@
+//! What the other crates of QSFS need from this one. It is not offered to other programs, and may change at any time.
+
+pub use crate::codec::spare_buffers::{SharedSpareBuffers, SpareBuffers};
