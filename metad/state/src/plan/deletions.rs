@@ -14,8 +14,9 @@
 //! or a volume that is about to refuse writes deletes them, the least needed first.
 
 use super::facts::{Facts, RecordName};
-use super::free_space::{SHORT_BELOW_BYTES, is_short, margin_bytes};
+use super::free_space::{COMPACTION_MS, is_short, margin_bytes};
 use super::index::{Index, PAGE};
+use super::limit_shortage::LimitShortage;
 use super::needed_copies::{CopyNeed, need_for};
 use super::{Decision, Limits, Plan, UPGRADE_CHECK_MS, safe_state, take_back};
 use crate::placement::stored_shard_bytes;
@@ -23,7 +24,7 @@ use crate::state::State;
 use crate::state::command::Command;
 use crate::state::kv::{Kv, KvError};
 use crate::state::tombstones::{ORDER_PLACES_MAX, Place, Tombstone};
-use qsfs_types::api::{Backend, Intent, RebuildJob, Verdict, Volume};
+use qsfs_types::api::{Backend, Intent, RebuildJob, Verdict};
 use qsfs_types::clock::millis;
 use qsfs_types::internal::PUT_OFF_MAX;
 use qsfs_zstor::id::{BackendId, VolumeId};
@@ -61,30 +62,38 @@ fn may_rest(backend: &Backend, facts: &Facts) -> bool {
         && reported.is_some_and(|reported| reported.is_resting && !is_short(backend, reported))
 }
 
-/// The free bytes of a storage limit below which its mounts are about to refuse writes. They keep a reserve of
-/// plaintext, which takes a multiple of that as shards.
-fn limit_reserve_bytes(volume: &Volume, limit_bytes: u64) -> u64 {
-    let geometry = volume.policy.geometry;
-    let plain_bytes = SHORT_BELOW_BYTES + 2 * volume.settings.datafile_bytes;
-    (plain_bytes * geometry.total().div_ceil(geometry.data()) as u64).min(limit_bytes / 10)
-}
-
-/// The volumes that have less than `least_bytes` of their storage limit left, against which undeleted shards count.
-fn near_their_limit<K: Kv>(
-    state: &State<K>,
-    index: &Index,
-    least_bytes: fn(&Volume, u64) -> u64,
-) -> Result<BTreeSet<VolumeId>, KvError> {
-    let mut near = BTreeSet::new();
+/// Whether a volume has less than a quarter of its storage limit left, against which undeleted shards count.
+fn is_any_limit_near<K: Kv>(state: &State<K>, index: &Index) -> Result<bool, KvError> {
     for volume in index.volumes() {
         let storage = state.volume_storage(volume.id)?;
-        if storage.is_some_and(|storage| {
-            storage.free_bytes < least_bytes(volume, storage.piece_bytes_max)
-        }) {
-            near.insert(volume.id);
+        if storage.is_some_and(|storage| storage.free_bytes < storage.piece_bytes_max / 4) {
+            return Ok(true);
         }
     }
-    Ok(near)
+    Ok(false)
+}
+
+fn measure_shortages<K: Kv>(
+    state: &State<K>,
+    index: &mut Index,
+    now_ms: u64,
+) -> Result<(), KvError> {
+    let mut known = std::mem::take(&mut index.shortages);
+    let mut shortages = BTreeMap::new();
+    for volume in index
+        .volumes()
+        .filter(|volume| index.exposure.has(volume.id))
+    {
+        let mut shortage = known.remove(&volume.id).unwrap_or_default();
+        if state
+            .volume_storage(volume.id)?
+            .is_some_and(|storage| shortage.measure(volume, storage, now_ms))
+        {
+            shortages.insert(volume.id, shortage);
+        }
+    }
+    index.shortages = shortages;
+    Ok(())
 }
 
 /// How far the queue of one backend holds only needed shards.
@@ -132,8 +141,8 @@ struct DeletionRound<'a, K> {
     now_ms: u64,
     log_time_ms: u64,
     may_wait: bool,
-    /// The volumes that are about to reach their storage limit, and may have needed shards.
-    full_volumes: BTreeSet<VolumeId>,
+    /// Whether a queue has entries that may be due, and that this round has not reached.
+    has_more: bool,
     /// The shard and the target of each rebuild that runs or was just planned.
     rebuilding: BTreeMap<RecordName, (u32, BackendId)>,
     /// The volumes whose safe state this round has asked for.
@@ -172,16 +181,12 @@ pub(super) fn plan<K: Kv>(
             && facts.connected(backend.agent)
     });
     let reachable: Vec<_> = reachable.cloned().collect();
-    let is_any_exposed = index.volumes().any(|volume| index.exposure.has(volume.id));
+    measure_shortages(state, index, now_ms)?;
     let mut round = DeletionRound {
         log_time_ms: state.log_time_ms()?.max(now_ms),
         may_wait: index.backends().any(|backend| may_rest(backend, facts))
-            && near_their_limit(state, index, |_, limit_bytes| limit_bytes / 4)?.is_empty(),
-        full_volumes: if is_any_exposed {
-            near_their_limit(state, index, limit_reserve_bytes)?
-        } else {
-            BTreeSet::new()
-        },
+            && !is_any_limit_near(state, index)?,
+        has_more: false,
         state,
         index,
         facts,
@@ -198,6 +203,7 @@ pub(super) fn plan<K: Kv>(
         round.advance(backend, &mut cursor)?;
         round.index.cursors.insert(backend.id, cursor);
     }
+    round.give_way_to_limits();
     if !round.to_order.is_empty() {
         round
             .plan
@@ -259,6 +265,7 @@ impl<K: Kv> DeletionRound<'_, K> {
                 QueueStep::Kept(_) => {}
                 QueueStep::Frees(bytes) => {
                     missing_bytes = missing_bytes.saturating_sub(bytes);
+                    self.count_against_limit(place, bytes);
                     others += 1;
                 }
                 QueueStep::Stop => others = usize::MAX,
@@ -267,6 +274,8 @@ impl<K: Kv> DeletionRound<'_, K> {
                 break;
             }
         }
+        self.has_more |= others != usize::MAX
+            && (page.len() == page_max || others >= self.limits.deletions_per_backend);
         if others == 0 && page.len() == page_max {
             cursor.moved_ms = self.now_ms;
             self.plan.wake_at(self.now_ms);
@@ -285,14 +294,31 @@ impl<K: Kv> DeletionRound<'_, K> {
 
     /// Begins another pass over a queue whose other entries do not free enough.
     fn give_way(&mut self, cursor: &mut QueueCursor) {
-        cursor.gives_way = Some(match cursor.gives_way {
-            None | Some(CopyNeed::None) => CopyNeed::SavesUpload,
-            Some(CopyNeed::SavesUpload) => CopyNeed::EarlierState,
-            Some(CopyNeed::EarlierState) => CopyNeed::SafeState,
-            Some(CopyNeed::SafeState | CopyNeed::Repair) => return,
-        });
-        cursor.rewind();
-        self.plan.wake_at(self.now_ms);
+        if let Some(next) = cursor.gives_way.unwrap_or_default().next_to_give_way() {
+            cursor.gives_way = Some(next);
+            cursor.rewind();
+            self.plan.wake_at(self.now_ms);
+        }
+    }
+
+    /// Begins another pass over all queues, if their other entries do not free enough of a storage limit.
+    fn give_way_to_limits(&mut self) {
+        for shortage in self.index.shortages.values_mut() {
+            self.plan.wake_at(self.now_ms + COMPACTION_MS);
+            if !self.has_more && shortage.give_way() {
+                self.index
+                    .cursors
+                    .values_mut()
+                    .for_each(QueueCursor::rewind);
+                self.plan.wake_at(self.now_ms);
+            }
+        }
+    }
+
+    fn count_against_limit(&mut self, place: Place, bytes: u64) {
+        if let Some(shortage) = self.index.shortages.get_mut(&place.volume) {
+            shortage.count_freed(place, bytes, self.now_ms);
+        }
     }
 
     fn step(
@@ -333,10 +359,15 @@ impl<K: Kv> DeletionRound<'_, K> {
         if self.may_wait && may_rest(backend, self.facts) {
             due_ms = due_ms.saturating_add(millis(PUT_OFF_MAX));
         }
+        let for_limit = self
+            .index
+            .shortages
+            .get(&place.volume)
+            .and_then(LimitShortage::gives_way);
         let is_early = due_ms > self.log_time_ms;
         if is_early {
             self.plan.wake_at(due_ms);
-            if !is_short {
+            if !is_short && for_limit.is_none() {
                 return Ok(QueueStep::Stop);
             }
         }
@@ -344,11 +375,7 @@ impl<K: Kv> DeletionRound<'_, K> {
             safe_state::found_states(self.state, self.index, place.volume, self.now_ms)?;
         }
         let need = need_for(self.state, self.index, &place, &tombstone)?;
-        let gives_way = match self.full_volumes.contains(&place.volume) {
-            true => CopyNeed::SafeState,
-            false => gives_way.unwrap_or(CopyNeed::None),
-        };
-        if need > gives_way {
+        if need > gives_way.max(for_limit).unwrap_or_default() {
             return Ok(QueueStep::Kept(bytes));
         }
         if is_early {
@@ -374,20 +401,32 @@ impl<K: Kv> DeletionRound<'_, K> {
         if list.len() < ORDER_PLACES_MAX {
             list.push(place);
             if need > CopyNeed::SavesUpload {
-                self.index
-                    .copies_deleted_on
-                    .insert(place.volume, backend.id);
-                if let Some(found) = self
-                    .index
-                    .found_states
-                    .get_mut(&place.volume)
-                    .filter(|_| need == CopyNeed::SafeState)
-                {
-                    found.valid_until_ms = 0;
-                }
+                self.note_lost_copy(place, &tombstone, need);
             }
         }
         Ok(QueueStep::Frees(bytes))
+    }
+
+    fn note_lost_copy(&mut self, place: Place, tombstone: &Tombstone, need: CopyNeed) {
+        self.index
+            .copies_deleted_on
+            .insert(place.volume, place.backend);
+        if need == CopyNeed::SafeState
+            && let Some(found) = self.index.found_states.get_mut(&place.volume)
+        {
+            found.valid_until_ms = 0;
+        }
+        // The other shards of the stripe are usually useless now, and follow without breaking a second stripe.
+        for (backend, shard) in tombstone.kept_copies() {
+            self.count_against_limit(
+                Place {
+                    backend,
+                    shard,
+                    ..place
+                },
+                stored_shard_bytes(&tombstone.record),
+            );
+        }
     }
 
     /// Orders the job for a former copy, if repairs leave room for it.

@@ -8,6 +8,7 @@ use super::assess::{Assessment, assess};
 use super::deletions::QueueCursor;
 use super::exposure::{Exposure, NamedLoss};
 use super::facts::RecordName;
+use super::limit_shortage::LimitShortage;
 use super::safe_state::FoundStates;
 use super::waiting::BlockReason;
 use crate::placement::SiteMap;
@@ -228,6 +229,8 @@ pub struct Index {
     pub(super) exposure: Exposure,
     pub(super) found_states: BTreeMap<VolumeId, FoundStates>,
     pub(super) cursors: BTreeMap<BackendId, QueueCursor>,
+    /// The volumes that are about to reach their storage limit, and may have needed shards.
+    pub(super) shortages: BTreeMap<VolumeId, LimitShortage>,
     /// For each volume that is not safe yet, a backend on which needed copies were chosen for deletion.
     pub(super) copies_deleted_on: BTreeMap<VolumeId, BackendId>,
     /// The number of changes that were noted.

@@ -12,8 +12,9 @@ use crate::state::tombstones::{Place, Tombstone};
 use qsfs_zstor::record::ShardState;
 
 /// Why a shard with a tombstone is kept. A full disk deletes in this order.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum CopyNeed {
+    #[default]
     None,
     /// No loss needs it, but its record is being repaired, which may take it back.
     SavesUpload,
@@ -23,6 +24,18 @@ pub(super) enum CopyNeed {
     SafeState,
     /// A repair is about to take it back. Deleting it would only make room for the same bytes.
     Repair,
+}
+
+impl CopyNeed {
+    /// The need that gives way if those up to this one do not free enough.
+    pub(super) const fn next_to_give_way(self) -> Option<Self> {
+        match self {
+            Self::None => Some(Self::SavesUpload),
+            Self::SavesUpload => Some(Self::EarlierState),
+            Self::EarlierState => Some(Self::SafeState),
+            Self::SafeState | Self::Repair => None,
+        }
+    }
 }
 
 /// Returns the need for a shard. The safe state of its volume must have been searched for.

@@ -3,7 +3,7 @@
 use super::*;
 use crate::plan::safe_state::{safe_state, safe_state_updates};
 use qsfs_types::api::Head;
-use qsfs_types::internal::SafeState;
+use qsfs_types::internal::{SafeState, StorageClaim, StorageKind};
 
 const AT_BOTH: [u64; 4] = [1, 5, 3, 7];
 const ONLY_AT_LOC1: [u64; 4] = [1, 5, 2, 6];
@@ -166,6 +166,55 @@ fn only_a_full_disk_deletes_needed_copies_and_the_safe_state_goes_last() {
     assert_eq!(
         world.cluster.state().copies_deleted_on(VOLUME).unwrap(),
         None
+    );
+}
+
+/// Close to its storage limit, a volume deleted all needed copies at once.
+#[test]
+fn a_storage_limit_costs_only_the_missing_bytes_and_the_safe_state_goes_last() {
+    const MIB: u64 = 1 << 20;
+    let (mut world, old_ms) = compacted_at_one_home(2);
+    let large = |datafile| EncodingRecord {
+        shard_bytes: 10 * MIB,
+        ..record(datafile, Stream::Data, &AT_BOTH)
+    };
+    world.mutate(Mutation::CommitDatafiles {
+        volume: VOLUME,
+        epoch: world.epoch,
+        records: vec![large(1_002), large(1_003)],
+        head: None,
+    });
+    world.checkpoint(1_004, &AT_BOTH, 1_001..=1_003);
+    world.skip(2 * HOUR_MS);
+    // Pieces may take 1,500 MiB, of which the last 150 are the reserve.
+    world.mutate(Mutation::SetStorageLimit {
+        volume: VOLUME,
+        limit_bytes: 1_600 * MIB,
+    });
+    let mut claim = |stored_mib: u64| {
+        world.mutate(Mutation::ClaimStorage(StorageClaim {
+            volume: VOLUME,
+            backend: BackendId(1),
+            kind: StorageKind::Pieces,
+            stored_bytes: stored_mib * MIB,
+            wanted_bytes: 0,
+        }));
+        world.settle(8_000);
+        assert_eq!(world.kept_on(3), world.kept_on(7));
+        (world.kept_on(3), world.safe_state().unwrap().time_ms)
+    };
+    assert_eq!(claim(1_349), (vec![1, 2, 1_002, 1_003], Some(old_ms)));
+    assert_eq!(claim(1_365), (vec![1, 2, 1_003], Some(old_ms)));
+    assert_eq!(claim(1_345), (vec![1, 2, 1_003], Some(old_ms)));
+    assert_eq!(claim(1_500), (vec![], None));
+    world.skip(0);
+    assert!(
+        world
+            .cluster
+            .state()
+            .copies_deleted_on(VOLUME)
+            .unwrap()
+            .is_some()
     );
 }
 
