@@ -144,7 +144,8 @@ fn search<K: Kv>(
         if entry.head.datafile == DatafileId(0) {
             break;
         }
-        for (loss, _) in open.extract_if(.., |(_, lacking)| lacking.is_empty()) {
+        for (loss, _) in open.extract_if(.., |(_, lacking)| lacking.is_empty() && !entry.is_partial)
+        {
             found.needed.extend(released.clone());
             let left = SurvivingState {
                 location: String::new(),

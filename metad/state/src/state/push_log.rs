@@ -1,5 +1,5 @@
-//! The push log: the latest commits and releases of a volume. Undoing them one by one gives its earlier states, of
-//! which one may survive a loss that the present does not.
+//! The push log: the latest commits, releases and rollbacks of a volume. Undoing them one by one gives its earlier
+//! states, of which one may survive a loss that the present does not.
 //!
 //! The leader begins the log when all nodes know it, and shortens it while the present survives. The log holds no
 //! shard; the planner decides what is deleted.
@@ -22,13 +22,13 @@ const SEGMENTS_MAX: usize = 2;
 struct PushLog {
     /// The position of the oldest stored entry.
     stored_from: u64,
-    /// The position of the oldest entry that leads to the present. Those before it are from before a rollback.
+    /// The position of the oldest entry that leads to the present. Those before it are from before a fallback.
     first: u64,
     next: u64,
     copies_deleted_on: Option<BackendId>,
 }
 
-/// A commit or a release.
+/// A commit, a release or a step of a rollback.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct PushEntry {
     /// The head after the change, and when that head was committed.
@@ -42,6 +42,8 @@ pub(crate) struct PushEntry {
     pub(crate) key_id: KeyId,
     /// The first segments of the tail before the change, each with the members on which it no longer grows.
     pub(crate) tail: Vec<TailSegment>,
+    /// Whether further steps of a rollback follow, so that the head and the records are no state yet.
+    pub(crate) is_partial: bool,
 }
 
 impl PushEntry {
@@ -55,6 +57,7 @@ impl PushEntry {
             bytes_after_head: 0,
             key_id: volume.key_id,
             tail: Vec::new(),
+            is_partial: false,
         }
     }
 }
@@ -142,7 +145,7 @@ pub(super) fn append<K: Kv>(
         return Ok(());
     };
     let last = state.push_entry(id, log.next - 1)?;
-    if last.head == entry.head {
+    if last.head == entry.head && last.is_partial == entry.is_partial {
         if entry.added.is_empty() && entry.released.is_empty() {
             return Ok(());
         }
@@ -155,7 +158,7 @@ pub(super) fn append<K: Kv>(
     Ok(())
 }
 
-/// Lets the log begin with the present, after a rollback.
+/// Lets the log begin with the present, after a takeover has fallen back.
 pub(super) fn restart<K: Kv>(
     state: &mut State<K>,
     volume: &Volume,

@@ -345,6 +345,40 @@ fn a_takeover_needs_no_later_key_and_a_discard_drops_lost_records_under_retentio
     assert!(refused.unwrap_err().to_string().contains("was lost"));
 }
 
+/// After a rollback to a state that the second home lacked, no safe state was known, and no takeover mounted.
+#[test]
+fn the_safe_state_outlasts_a_rollback() {
+    let (mut world, old_ms) = compacted_at_one_home(2);
+    world.mutate(Mutation::SetRetention {
+        volume: VOLUME,
+        retain_ms: 720 * HOUR_MS,
+    });
+    // The rollback takes two steps.
+    (1_002..1_300).for_each(|datafile| world.commit(datafile, &ONLY_AT_LOC1));
+    world.checkpoint(1_300, &ONLY_AT_LOC1, [1_000, 1_001]);
+    world.mutate(Mutation::RollBack {
+        volume: VOLUME,
+        state: 1,
+        takeover: true,
+    });
+    world.advance_retention();
+    world.skip(2 * HOUR_MS);
+    let safe = world.safe_state().unwrap();
+    assert_eq!((safe.time_ms, safe.newer_bytes), (Some(old_ms), 200));
+    world.mutate(Mutation::FallBack {
+        volume: VOLUME,
+        position: safe.after_loss[0].position,
+        missing: Vec::new(),
+    });
+    let state = world.cluster.state();
+    let mut present = state.records_after(VOLUME, DatafileId(0), 999).unwrap();
+    present.retain(|record| state.is_present(record).unwrap());
+    assert_eq!(
+        Vec::from_iter(present.iter().map(|record| record.datafile.0)),
+        [1, 2]
+    );
+}
+
 fn with_stopgaps() -> World {
     let mut world = World::new();
     world.commit(1, &AT_BOTH);

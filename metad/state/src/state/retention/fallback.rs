@@ -6,7 +6,7 @@
 use super::{VolumeRetention, delete, key, lifetime, note, rollback};
 use crate::state::kv::{Kv, KvError, RowKey};
 use crate::state::settings::single;
-use crate::state::{ApplyCommandError, State, tails, tombstones};
+use crate::state::{ApplyCommandError, State, push_log, tails, tombstones};
 use qsfs_types::api::{Applied, MetadError, RetainedState, TailSegment, Verdict, Volume};
 use qsfs_zstor::id::{BackendId, DatafileId, VolumeId};
 use serde::{Deserialize, Serialize};
@@ -57,16 +57,23 @@ pub(in crate::state) fn fall_back<K: Kv>(
         return Err(gone().into());
     }
     let target = state.push_entry(id, position)?;
-    if target.head.datafile == DatafileId(0) {
+    if target.head.datafile == DatafileId(0) || target.is_partial {
         return Err(gone().into());
     }
     let mut added = BTreeSet::new();
-    let mut released = Vec::new();
+    let mut released = BTreeSet::new();
     let mut tail = None;
     for later in position + 1..positions.end {
         let entry = state.push_entry(id, later)?;
         tail.get_or_insert(entry.tail);
-        added.extend(entry.added.iter().map(|(datafile, _)| *datafile));
+        // A rollback adds datafiles that were released before.
+        added.extend(
+            entry
+                .added
+                .iter()
+                .map(|(datafile, _)| *datafile)
+                .filter(|datafile| !released.remove(datafile)),
+        );
         released.extend(
             entry
                 .released
@@ -109,8 +116,8 @@ pub(in crate::state) fn fall_back<K: Kv>(
             key_id: target.key_id,
             ..volume
         },
-        target.head_ms,
     )?;
+    push_log::restart(state, &volume, target.head_ms)?;
     row.changed_ms = Some(now_ms + 1);
     note(state, &volume, &mut row, Some(target.head_ms), now_ms)?;
     state.put_row(key(id), &row);

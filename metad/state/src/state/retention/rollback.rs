@@ -7,7 +7,8 @@
 use super::lifetime::{self, Lifetime};
 use super::{STEP_ROWS, VolumeRetention, delete, key, note};
 use crate::state::kv::{Kv, KvError};
-use crate::state::{ApplyCommandError, State, push_log, volumes};
+use crate::state::push_log::{self, PushEntry};
+use crate::state::{ApplyCommandError, State, volumes};
 use qsfs_types::api::{Applied, MetadError, Volume};
 use qsfs_zstor::id::{DatafileId, VolumeId};
 use serde::{Deserialize, Serialize};
@@ -77,7 +78,7 @@ pub(in crate::state) fn begin<K: Kv>(
         key_id: target.key_id,
         ..volume
     };
-    let volume = begin_epoch(state, &mut row, volume, target.time_ms)?;
+    let volume = begin_epoch(state, &mut row, volume)?;
     row.alarms.end_undone(&target);
     let rollback = Rollback {
         to: number,
@@ -94,13 +95,11 @@ pub(super) fn begin_epoch<K: Kv>(
     state: &mut State<K>,
     row: &mut VolumeRetention,
     mut volume: Volume,
-    head_ms: u64,
 ) -> Result<Volume, KvError> {
     volume.epoch = volume.epoch.next();
     volume.lease = None;
     state.put_volume(&volume);
     state.reset_tail(volume.id)?;
-    push_log::restart(state, &volume, head_ms)?;
     row.rollback_epoch = volume.epoch;
     Ok(volume)
 }
@@ -114,11 +113,20 @@ pub(super) fn step<K: Kv>(
     now_ms: u64,
 ) -> Result<(), KvError> {
     let page = state.records_after(volume.id, rollback.after, STEP_ROWS)?;
+    let mut entry = PushEntry::new(volume, now_ms);
     for record in &page {
         let lifetime = Lifetime::of(state, record)?;
         match (lifetime.is_present(), lifetime.includes(rollback.to)) {
-            (true, false) if !lifetime::end(state, row, record)? => delete(state, record, now_ms)?,
-            (false, true) => lifetime::resume(state, row, record)?,
+            (true, false) => {
+                entry.released.push(record.datafile);
+                if !lifetime::end(state, row, record)? {
+                    delete(state, record, now_ms)?;
+                }
+            }
+            (false, true) => {
+                entry.added.push((record.datafile, record.plain_bytes));
+                lifetime::resume(state, row, record)?;
+            }
             _ => {}
         }
     }
@@ -128,6 +136,8 @@ pub(super) fn step<K: Kv>(
         after: last.datafile,
         ..rollback
     });
+    entry.is_partial = row.rollback.is_some();
+    push_log::append(state, volume.id, entry)?;
     if row.rollback.is_none() {
         // The state before the rollback may have this very time. It must stay the newest state of its time.
         row.changed_ms = Some(now_ms + 1);
