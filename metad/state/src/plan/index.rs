@@ -17,7 +17,7 @@ use crate::state::record_set::{RUN, RecordSet};
 use crate::state::{ChangedKeys, State};
 use qsfs_types::api::{Absence, Backend, ClusterSettings, Volume};
 use qsfs_types::status::LossBudget;
-use qsfs_zstor::id::{BackendId, DatafileId, VolumeId};
+use qsfs_zstor::id::{BackendId, DatafileId, Stream, VolumeId};
 use qsfs_zstor::policy::Policy;
 use qsfs_zstor::record::EncodingRecord;
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
@@ -209,8 +209,11 @@ pub struct Index {
     volumes: BTreeMap<VolumeId, Volume>,
     assessments: Assessments,
     health: BTreeMap<VolumeId, VolumeHealth>,
-    /// Records that need work, by the number of spare shards.
-    work: BTreeMap<i8, RecordSet>,
+    /// Records that need work, by the number of spare shards, and by whether they come after the journals.
+    work: BTreeMap<(i8, bool), RecordSet>,
+    /// The journals and checkpoints of the present that need work. No file that was pushed after one of them can be
+    /// found without it.
+    journals: RecordSet,
     /// Records that need work but cannot be re-silvered with the current backends. They are tried again when backends
     /// change.
     blocked: RecordSet,
@@ -397,6 +400,7 @@ impl Index {
             for work in self.work.values_mut() {
                 work.remove_volume(volume);
             }
+            self.journals.remove_volume(volume);
             self.blocked.remove_volume(volume);
             self.reasons.retain(|name, _| name.0 != volume);
             self.health.remove(&volume);
@@ -477,7 +481,14 @@ impl Index {
         policy: &Policy,
     ) -> Result<(), KvError> {
         let one = assess(record, policy, &self.sites);
-        self.set((record.volume, record.datafile), Some(one));
+        let name = (record.volume, record.datafile);
+        self.set(name, Some(one));
+        if one.needs_work() {
+            if record.stream == Stream::Meta && state.is_present(record)? {
+                self.journals.insert(name);
+            }
+            self.queue_of(name, one).insert(name);
+        }
         if (one.below_policy || one.budget.backends == 0) && state.is_present(record)? {
             let former = state.tombstone_of(record)?;
             self.exposure
@@ -486,11 +497,18 @@ impl Index {
         Ok(())
     }
 
+    fn queue_of(&mut self, name: RecordName, one: Assessment) -> &mut RecordSet {
+        self.work
+            .entry((one.spare, !self.journals.contains(name)))
+            .or_default()
+    }
+
     fn set(&mut self, name: RecordName, new: Option<Assessment>) {
         self.exposure.remove(name);
         if let Some(old) = self.assessments.set(name, new) {
             if old.needs_work() {
-                self.work.entry(old.spare).or_default().remove(name);
+                self.queue_of(name, old).remove(name);
+                self.journals.remove(name);
                 if self.blocked.remove(name) {
                     self.reasons.remove(&name);
                 }
@@ -509,9 +527,6 @@ impl Index {
             self.pending_shards += u64::from(new.to_rebuild);
             self.bad_shards += u64::from(new.bad);
             self.health.entry(name.0).or_default().count(&new, true);
-            if new.needs_work() {
-                self.work.entry(new.spare).or_default().insert(name);
-            }
         }
     }
 
@@ -520,7 +535,7 @@ impl Index {
         let Some(one) = self.assessments.get(name) else {
             return;
         };
-        self.work.entry(one.spare).or_default().remove(name);
+        self.queue_of(name, one).remove(name);
         self.blocked.insert(name);
         let text = OnceLock::new();
         self.reasons.insert(name, KnownReason { reason, text });
@@ -534,7 +549,7 @@ impl Index {
         self.reasons.clear();
         for name in std::mem::take(&mut self.blocked).iter() {
             if let Some(one) = self.assessments.get(name) {
-                self.work.entry(one.spare).or_default().insert(name);
+                self.queue_of(name, one).insert(name);
             }
         }
     }
@@ -590,7 +605,7 @@ impl Index {
         self.work.values().any(|work| work.contains(name))
     }
 
-    /// The first `max` records that need work, those with the fewest spare shards first.
+    /// The first `max` records that need work: those with the fewest spare shards first, and of those the journals.
     pub(super) fn work(&self, max: usize) -> Vec<RecordName> {
         let work = self.work.values().flat_map(RecordSet::iter);
         work.take(max).collect()

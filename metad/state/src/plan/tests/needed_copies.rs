@@ -379,6 +379,16 @@ fn the_safe_state_outlasts_a_rollback() {
     );
 }
 
+/// Files that had reached both homes could not be found there, because an earlier journal waited behind much data.
+#[test]
+fn a_home_that_catches_up_gets_the_journals_first() {
+    let (mut world, _) = compacted_at_one_home(2);
+    world.commit(1_002, &ONLY_AT_LOC1);
+    world.checkpoint(1_003, &ONLY_AT_LOC1, []);
+    let order = Vec::from_iter(world.index.work(9).iter().map(|(_, datafile)| datafile.0));
+    assert_eq!(order, [1_001, 1_003, 1_000, 1_002]);
+}
+
 fn with_stopgaps() -> World {
     let mut world = World::new();
     world.commit(1, &AT_BOTH);
