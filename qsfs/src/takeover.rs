@@ -33,7 +33,7 @@ const LOOK_EVERY: Duration = Duration::from_millis(250);
 /// The state from which a volume continues if the remaining homes lack a part of its newest one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum TakeoverState {
-    /// The newest state that they have whole; later changes are set aside
+    /// The newest state that has reached them; later changes are set aside
     Safe,
     /// The newest state, although some or all files cannot be read until the missing disks return
     Newest,
@@ -91,11 +91,11 @@ pub(crate) async fn run(arguments: &TakeoverArguments) -> anyhow::Result<()> {
                     .main
                     .map_or(String::new(), |main| format!(" instead of {main}"));
                 let cost = match (fallbacks.is_empty(), may_fall_back) {
-                    (true, _) => {
+                    (true, _) if volumes.iter().all(|volume| volume.unreadable == 0) => {
                         "\nThe cluster works, so nothing is lost, except the last seconds of a writer that is off."
                     }
                     (false, true) => fallbacks.as_str(),
-                    (false, false) => {
+                    _ => {
                         "\nWarning: some or all files cannot be read until the missing disks return"
                     }
                 };
@@ -157,7 +157,7 @@ fn stay_main(
     print(&format!("{here} is the main home already\n"))?;
     if !fallbacks.is_empty() {
         notice(
-            "some files cannot be read; `qsfs takeover --state safe` continues from the newest state that is whole",
+            "some files cannot be read; `qsfs takeover --state safe` continues from an earlier state",
         );
     }
     Ok(false)

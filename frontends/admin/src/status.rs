@@ -76,7 +76,7 @@ pub async fn fetch(connection: &ClusterConnection) -> anyhow::Result<StatusAnswe
             let time = qsfs_proto::clock::format_utc(state.time_ms);
             let _ = write!(
                 volume.survives,
-                " Without {}, the disks have all that was pushed up to {time}.",
+                " Without {}, a takeover continues from the state of {time}.",
                 state.location
             );
         }

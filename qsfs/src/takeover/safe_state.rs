@@ -43,8 +43,8 @@ pub(super) async fn judged_volumes(client: &MetadClient) -> anyhow::Result<Vec<V
 pub(super) fn check_readable(volumes: &[VolumeStatus]) -> anyhow::Result<()> {
     match volumes.iter().find(|volume| volume.unreadable > 0) {
         Some(VolumeStatus { name, .. }) => bail!(
-            "some data of {name} cannot be read, and no earlier state is known to be whole; try a state of `qsfs \
-             history {name}` with `qsfs volume rollback`, or get what the disks have with `qsfs extract`"
+            "some data of {name} cannot be read, but it is damaged, or no earlier state is known; try a state of \
+             `qsfs history {name}` with `qsfs volume rollback`, or get what the disks have with `qsfs extract`"
         ),
         None => Ok(()),
     }
@@ -65,7 +65,7 @@ impl LostDisks {
         let lines = volumes.iter().filter_map(|volume| {
             let state = self.state_left(volume)?;
             Some(format!(
-                "\nWarning: {} continues from its state of {}, the newest that the remaining disks have whole.\n\
+                "\nWarning: {} continues from its state of {}, the newest that has reached the remaining disks.\n\
                  The {} pushed since are set aside, and later changes stay only with their writer.\n\
                  If the other disks return soon, wait, or add `--state newest`",
                 volume.name,

@@ -8,7 +8,7 @@ use crate::placement::{self, SiteMap};
 use crate::state::record_set::RecordSet;
 use crate::state::tombstones::Tombstone;
 use qsfs_types::api::{Backend, Intent, Verdict};
-use qsfs_zstor::id::{AgentId, BackendId, LocationName, VolumeId};
+use qsfs_zstor::id::{AgentId, BackendId, LocationName, Stream, VolumeId};
 use qsfs_zstor::placement::survival;
 use qsfs_zstor::policy::{Geometry, Policy};
 use qsfs_zstor::record::{EncodingRecord, ShardState};
@@ -61,6 +61,7 @@ pub(super) fn answers(backend: &Backend) -> bool {
 }
 
 /// The copies of the shards of one stripe.
+#[derive(Clone)]
 pub(super) struct StripeCopies<'a> {
     geometry: Geometry,
     copies: Vec<(u32, &'a Backend)>,
@@ -78,6 +79,17 @@ impl<'a> StripeCopies<'a> {
                 .filter_map(|(index, shard)| Some((index, sites.backend(shard.backend)?)))
                 .collect(),
         }
+    }
+
+    /// Adds the damaged shards of a record with contents. Without a journal, no later state mounts.
+    fn with_damaged(mut self, record: &EncodingRecord, sites: &'a SiteMap) -> Self {
+        for (index, shard) in (0..).zip(&record.shards) {
+            if record.stream == Stream::Data && shard.state != ShardState::Stored {
+                self.copies
+                    .extend(sites.backend(shard.backend).map(|backend| (index, backend)));
+            }
+        }
+        self
     }
 
     /// The undamaged shards of a tombstone whose deletion is not ordered.
@@ -146,6 +158,9 @@ pub(super) struct ExposedRecords {
     pub(super) possibly: RecordSet,
     /// Even with former copies, and with the disks that are only switched off. The status counts those too.
     pub(super) certainly: RecordSet,
+    /// Even with the damaged shards of contents. A takeover goes back only for these, because a bad sector in an old
+    /// photo must not cost all later ones.
+    pub(super) regardless_of_damage: RecordSet,
 }
 
 /// The exposed records of all volumes.
@@ -200,9 +215,11 @@ impl Exposure {
         let mut losses = NamedLoss::all(policy, sites);
         losses.retain(|loss| !current.survive(loss, policy, answers));
         let all = current.with(former, sites);
+        let with_damaged = all.clone().with_damaged(record, sites);
         for loss in losses {
-            let is_certain =
-                !all.survive(&loss, policy, |backend| self.is_presumed_intact(backend));
+            let [is_certain, is_regardless] = [&all, &with_damaged].map(|copies| {
+                !copies.survive(&loss, policy, |backend| self.is_presumed_intact(backend))
+            });
             let exposed = self
                 .volumes
                 .entry(record.volume)
@@ -213,6 +230,9 @@ impl Exposure {
             if is_certain {
                 exposed.certainly.insert(name);
             }
+            if is_certain && is_regardless {
+                exposed.regardless_of_damage.insert(name);
+            }
         }
     }
 
@@ -221,6 +241,7 @@ impl Exposure {
             losses.retain(|_, exposed| {
                 exposed.possibly.remove(name);
                 exposed.certainly.remove(name);
+                exposed.regardless_of_damage.remove(name);
                 !exposed.possibly.is_empty()
             });
             if losses.is_empty() {

@@ -113,6 +113,15 @@ fn copies_of<'a, K: Kv>(
     })
 }
 
+/// What a state is searched for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum SearchGoal {
+    /// The status promises it, so all of it must survive.
+    Promise,
+    /// A takeover continues from it, even if some of its files are damaged.
+    Takeover,
+}
+
 fn search<K: Kv>(
     state: &State<K>,
     index: &Index,
@@ -133,7 +142,16 @@ fn search<K: Kv>(
     let mut open: Vec<_> = index
         .exposure
         .of(id)
-        .map(|(loss, exposed)| (loss, exposed.certainly.clone()))
+        .flat_map(|(loss, exposed)| {
+            [
+                (loss, SearchGoal::Promise, exposed.certainly.clone()),
+                (
+                    loss,
+                    SearchGoal::Takeover,
+                    exposed.regardless_of_damage.clone(),
+                ),
+            ]
+        })
         .collect();
     let mut released = RecordSet::default();
     let mut all_released = RecordSet::default();
@@ -144,7 +162,8 @@ fn search<K: Kv>(
         if entry.head.datafile == DatafileId(0) {
             break;
         }
-        for (loss, _) in open.extract_if(.., |(_, lacking)| lacking.is_empty() && !entry.is_partial)
+        for (loss, goal, _) in
+            open.extract_if(.., |(.., lacking)| lacking.is_empty() && !entry.is_partial)
         {
             found.needed.extend(released.clone());
             let left = SurvivingState {
@@ -154,7 +173,7 @@ fn search<K: Kv>(
                 position,
             };
             match loss {
-                _ if entry.head == volume.head => {}
+                _ if entry.head == volume.head || goal == SearchGoal::Promise => {}
                 NamedLoss::Location(lost) => found.summary.after_loss.push(SurvivingState {
                     location: lost.to_string(),
                     ..left
@@ -164,7 +183,7 @@ fn search<K: Kv>(
             }
         }
         if found.summary.time_ms.is_none()
-            && open.iter().all(|(loss, _)| **loss == NamedLoss::Present)
+            && open.iter().all(|(loss, ..)| **loss == NamedLoss::Present)
         {
             found.summary.time_ms = Some(entry.head_ms);
             found.summary.newer_bytes = newer_bytes + entry.bytes_after_head;
@@ -178,7 +197,7 @@ fn search<K: Kv>(
             released.insert((id, datafile));
             all_released.insert((id, datafile));
             let copies = copies_of(state, index, (id, datafile))?;
-            for (loss, lacking) in &mut open {
+            for (loss, _, lacking) in &mut open {
                 if !copies
                     .as_ref()
                     .is_some_and(|copies| copies.survive(loss, &volume.policy, is_intact))
@@ -191,7 +210,7 @@ fn search<K: Kv>(
             if !released.remove((id, datafile)) {
                 newer_bytes += bytes;
             }
-            for (_, lacking) in &mut open {
+            for (.., lacking) in &mut open {
                 lacking.remove((id, datafile));
             }
         }

@@ -389,6 +389,41 @@ fn a_home_that_catches_up_gets_the_journals_first() {
     assert_eq!(order, [1_001, 1_003, 1_000, 1_002]);
 }
 
+/// For one bad sector, a takeover set aside all that was pushed after the damaged datafile.
+#[test]
+fn damaged_contents_end_the_promise_but_do_not_set_a_takeover_back() {
+    let (mut world, old_ms) = compacted_at_one_home(2);
+    world.pause_repairs(false);
+    world.skip(0);
+    world.pause_repairs(true);
+    world.commit(1_002, &AT_BOTH);
+    world.checkpoint(1_003, &AT_BOTH, []);
+    let last_ms = world.cluster.now_ms;
+    world.checkpoint(1_004, &ONLY_AT_LOC1, []);
+    let mut damage = |datafile| {
+        world.mutate(Mutation::ReportShards {
+            reports: vec![ShardReport {
+                volume: VOLUME,
+                datafile: DatafileId(datafile),
+                shard: 2,
+                backend: BackendId(3),
+                state: ShardState::Corrupt,
+                by_scrub: true,
+            }],
+        });
+        let safe = world.safe_state().unwrap();
+        (safe.time_ms.unwrap(), safe.after_loss[0].time_ms)
+    };
+    let (promised_ms, continued_ms) = damage(1_002);
+    assert!(old_ms < promised_ms && promised_ms < last_ms);
+    assert_eq!(continued_ms, last_ms);
+    assert_eq!(
+        damage(1_003),
+        (promised_ms, promised_ms),
+        "a mount needs the checkpoint"
+    );
+}
+
 fn with_stopgaps() -> World {
     let mut world = World::new();
     world.commit(1, &AT_BOTH);
