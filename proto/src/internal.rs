@@ -10,6 +10,6 @@ pub use crate::join::preview::preview;
 pub use crate::signatures::{Signatures, UnknownSignatures};
 pub use qsfs_types::internal::{
     BackendClaim, ClusterClock, Homes, JoinPreview, MIRROR_CHECK_EVERY_MS, MirrorReport,
-    PUT_OFF_MAX, PreviewRequest, SafeState, StorageClaim, StorageKind, SurvivingState, TimeGap,
-    VolumeStorage, WitnessedTime, with_local_admin,
+    PUT_OFF_MAX, PreviewRequest, SafeState, SetAsideStatus, StorageClaim, StorageKind,
+    SurvivingState, TimeGap, VolumeStorage, WitnessedTime, with_local_admin,
 };

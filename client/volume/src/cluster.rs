@@ -306,7 +306,11 @@ impl Cluster for MetadClient {
             .find(|one| one.name == volume.as_str());
         let counting = |finding: &Finding| finding.is(FindingKind::StillCounting);
         let resilver = &status.resilver;
-        let below_policy = of_volume.map_or(0, |one| one.below_policy);
+        // A state that is set aside may never get its disks back, which says nothing about the files of the present.
+        let below_policy = of_volume.map_or(0, |one| match (one.set_aside, &one.safe_state) {
+            (Some(_), Some(safe)) => one.below_policy.saturating_sub(safe.held_datafiles),
+            _ => one.below_policy,
+        });
         let works = resilver.running > 0 || resilver.pending_shards > 0;
         Ok(PolicyStanding {
             below_policy,

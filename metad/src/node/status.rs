@@ -99,6 +99,7 @@ struct StateView {
     stranded: BTreeMap<qsfs_zstor::id::VolumeId, Vec<StrandedReport>>,
     mirrors: BTreeMap<qsfs_zstor::id::VolumeId, Vec<MirrorReport>>,
     safe_state_findings: BTreeMap<qsfs_zstor::id::VolumeId, Vec<Finding>>,
+    set_aside: BTreeMap<qsfs_zstor::id::VolumeId, qsfs_proto::internal::SetAsideStatus>,
     members: Vec<MemberRow>,
     /// The members that keep a copy at a second home.
     copies: Vec<MemberRow>,
@@ -192,8 +193,14 @@ fn state_view(state: &State<&Rows>, now_ms: u64) -> Result<StateView, KvError> {
     let mut kits = Vec::new();
     let mut stranded = BTreeMap::new();
     let mut mirrors = BTreeMap::new();
+    let mut set_aside = BTreeMap::new();
     let mut safe_state_findings = BTreeMap::new();
     for volume in state.volumes()? {
+        set_aside.extend(
+            state
+                .set_aside_status(volume.id)?
+                .map(|aside| (volume.id, aside)),
+        );
         safe_state_findings.insert(volume.id, safe_state::find(state, &volume)?);
         stranded.insert(volume.id, state.stranded_reports(volume.id)?);
         mirrors.insert(volume.id, state.mirror_reports(volume.id)?);
@@ -232,6 +239,7 @@ fn state_view(state: &State<&Rows>, now_ms: u64) -> Result<StateView, KvError> {
         stranded,
         mirrors,
         safe_state_findings,
+        set_aside,
         members: state.members()?,
         copies: state.copies()?,
         fenced: state.fenced_clients()?,
@@ -374,6 +382,7 @@ fn assemble(
                 inputs.push_blocked = reason;
             }
             state.retention.add_to(volume.id, &mut inputs.status);
+            inputs.status.set_aside = state.set_aside.get(&volume.id).copied();
             inputs.status.mirrors = state.mirrors.get(&volume.id).cloned().unwrap_or_default();
             let (left, limited_by) = domains.apply(inputs.status.loss_budget);
             inputs.status.may_still_fail = Some(left);
@@ -568,6 +577,7 @@ fn volume_inputs(
             shared_mounts: view.shared_mounts.of(volume),
             retention: None,
             mirrors: Vec::new(),
+            set_aside: None,
             safe_state: view.safe_states.get(&volume.id).cloned(),
             loss_budget: health.budget().unwrap_or(untouched),
             may_still_fail: None,

@@ -13,7 +13,8 @@ use crate::api::{
     TokenInfo, UploadReport, Verdict, Volume, VolumeSettings, VolumeTail,
 };
 use crate::internal::{
-    BackendClaim, MirrorReport, SafeState, StorageClaim, StorageKind, SurvivingState, VolumeStorage,
+    BackendClaim, MirrorReport, SafeState, SetAsideStatus, StorageClaim, StorageKind,
+    SurvivingState, VolumeStorage,
 };
 use crate::query::{Answer, Query};
 use crate::server::{CallError, RequestId};
@@ -589,15 +590,18 @@ arb_struct!(SurvivingState {
     newer_bytes,
     position
 });
+arb_struct!(SetAsideStatus { state, epoch });
 arb_struct!(SafeState {
     time_ms,
     newer_bytes,
     counts_absent_disks,
     after_loss,
-    readable
+    readable,
+    held_datafiles
 });
 arb_struct!(VolumeStatus {
     safe_state,
+    set_aside,
     mirrors,
     to_reencode,
     name,

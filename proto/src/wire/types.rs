@@ -10,8 +10,8 @@ use crate::api::{
     TailSegment, TokenInfo, UploadReport, Verdict, Volume, VolumeSettings, VolumeTail,
 };
 use crate::internal::{
-    BackendClaim, MirrorReport, SafeState, StorageClaim, StorageKind, SurvivingState, TimeGap,
-    VolumeStorage, WitnessedTime,
+    BackendClaim, MirrorReport, SafeState, SetAsideStatus, StorageClaim, StorageKind,
+    SurvivingState, TimeGap, VolumeStorage, WitnessedTime,
 };
 use crate::raft::RaftRpc;
 use crate::status::{
@@ -498,15 +498,18 @@ wire_struct!(SurvivingState {
     newer_bytes,
     position
 });
+wire_struct!(SetAsideStatus { state, epoch });
 wire_struct!(SafeState {
     time_ms,
     newer_bytes,
     counts_absent_disks,
     after_loss,
-    readable
+    readable,
+    held_datafiles
 });
 wire_struct!(VolumeStatus {
     safe_state,
+    set_aside,
     mirrors,
     name,
     policy,

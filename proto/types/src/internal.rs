@@ -8,5 +8,5 @@ pub use crate::api::mirror::{MIRROR_CHECK_EVERY_MS, MirrorReport};
 pub use crate::api::storage_limit::{StorageClaim, StorageKind, VolumeStorage};
 pub use crate::cluster_clock::ClusterClock;
 pub use crate::status::local_admin::with_local_admin;
-pub use crate::status::safe_state::{SafeState, SurvivingState};
+pub use crate::status::safe_state::{SafeState, SetAsideStatus, SurvivingState};
 pub use crate::witnessed_time::{TimeGap, WitnessedTime};

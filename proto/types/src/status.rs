@@ -194,6 +194,9 @@ pub struct VolumeStatus {
     /// What survives the loss that the policy names; null while no datafile is below the policy.
     #[serde(default)]
     pub safe_state: Option<crate::internal::SafeState>,
+    /// What takeovers have set aside, until it is discarded.
+    #[serde(default)]
+    pub set_aside: Option<crate::internal::SetAsideStatus>,
 }
 
 impl VolumeStatus {

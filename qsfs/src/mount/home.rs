@@ -12,7 +12,6 @@ use qsfs_proto::ErrorKind;
 use qsfs_proto::api::MetadError;
 use qsfs_proto::client::MetadClient;
 use qsfs_proto::context::Context;
-use qsfs_proto::status::FindingKind;
 use qsfs_volume::error::MountError;
 use qsfs_volume::internal::{TailError, is_same_client};
 use qsfs_volume::kit::RecoveryKit;
@@ -186,12 +185,24 @@ impl HomeWatch {
             || (!now.writes && now.is_untouched != then.is_untouched)
     }
 
-    /// Whether a takeover has rolled the volume back. The owner's own rollback may be meant to shut this mount out.
-    async fn has_fallen_back(&self, client: &MetadClient) -> Result<bool, MetadError> {
+    /// Whether a takeover has begun this epoch, and the mount has not loaded its state. The owner's own rollback may be
+    /// meant to shut this mount out.
+    async fn has_fallen_back(
+        &self,
+        client: &MetadClient,
+        epoch: Epoch,
+    ) -> Result<bool, MetadError> {
+        if ClientFile::load(&self.state_dir)
+            .ok()
+            .flatten()
+            .is_some_and(|own| own.epoch() >= epoch)
+        {
+            return Ok(false);
+        }
         let name = client.volume_by_id(self.volume).await?.name;
-        let mut found = client.status().await?.findings.into_iter();
-        Ok(found.any(|finding| {
-            finding.is(FindingKind::StateSetAside) && finding.subject == name.as_str()
+        Ok(client.status().await?.volumes.iter().any(|volume| {
+            volume.name == name.as_str()
+                && volume.set_aside.is_some_and(|aside| aside.epoch == epoch.0)
         }))
     }
 
@@ -227,7 +238,10 @@ impl HomeWatch {
                 client = new.reading_copies();
             }
             if known.rollback_epoch > self.at_start.rollback_epoch
-                && self.has_fallen_back(&client).await.unwrap_or(false)
+                && self
+                    .has_fallen_back(&client, known.rollback_epoch)
+                    .await
+                    .unwrap_or(false)
             {
                 tracing::warn!(
                     "a takeover has gone back to an earlier state; the volume is mounted again"

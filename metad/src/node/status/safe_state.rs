@@ -54,9 +54,16 @@ pub(super) fn find<K: Kv>(state: &State<K>, volume: &Volume) -> Result<Vec<Findi
         ));
     }
     if let Some(aside) = state.set_aside_state(volume.id)? {
+        let rollback_epoch = state.retention(volume.id)?.rollback_epoch;
+        let undone = match state.set_aside_status(volume.id)? {
+            Some(status) if status.epoch < rollback_epoch.0 => {
+                ". What a later rollback has undone is kept with it; see `qsfs history`"
+            }
+            _ => "",
+        };
         let text = format!(
             "the takeover of {} has set the latest changes aside. They are in the state {name}@{}, which needs the \
-             disks that were missing then",
+             disks that were missing then{undone}",
             format_utc(aside.time_ms),
             aside.number
         );

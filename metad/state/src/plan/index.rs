@@ -230,6 +230,8 @@ pub struct Index {
     /// The scan over all records, if one is in progress.
     round: Option<Round>,
     pub(super) exposure: Exposure,
+    /// The records below their policy that only retained states have.
+    pub(super) held_below_policy: BTreeMap<VolumeId, RecordSet>,
     pub(super) found_states: BTreeMap<VolumeId, FoundStates>,
     pub(super) cursors: BTreeMap<BackendId, QueueCursor>,
     /// The volumes that are about to reach their storage limit, and may have needed shards.
@@ -403,6 +405,7 @@ impl Index {
             self.journals.remove_volume(volume);
             self.blocked.remove_volume(volume);
             self.reasons.retain(|name, _| name.0 != volume);
+            self.held_below_policy.remove(&volume);
             self.health.remove(&volume);
             self.exposure.remove_volume(volume);
             self.found_states.remove(&volume);
@@ -493,6 +496,11 @@ impl Index {
             let former = state.tombstone_of(record)?;
             self.exposure
                 .add(record, former.as_ref(), policy, &self.sites);
+        } else if one.below_policy {
+            self.held_below_policy
+                .entry(name.0)
+                .or_default()
+                .insert(name);
         }
         Ok(())
     }
@@ -505,6 +513,9 @@ impl Index {
 
     fn set(&mut self, name: RecordName, new: Option<Assessment>) {
         self.exposure.remove(name);
+        if let Some(held) = self.held_below_policy.get_mut(&name.0) {
+            held.remove(name);
+        }
         if let Some(old) = self.assessments.set(name, new) {
             if old.needs_work() {
                 self.queue_of(name, old).remove(name);

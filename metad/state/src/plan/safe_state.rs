@@ -74,9 +74,10 @@ pub fn safe_state<K: Kv>(
         index.found_states.remove(&id);
         return Ok(None);
     }
-    Ok(Some(
-        found_states(state, index, id, now_ms)?.summary.clone(),
-    ))
+    Ok(Some(SafeState {
+        held_datafiles: index.held_below_policy.get(&id).map_or(0, RecordSet::len) as u64,
+        ..found_states(state, index, id, now_ms)?.summary.clone()
+    }))
 }
 
 pub(super) fn found_states<'a, K: Kv>(

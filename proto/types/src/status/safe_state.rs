@@ -17,6 +17,8 @@ pub struct SafeState {
     pub after_loss: Vec<SurvivingState>,
     /// The newest state that the disks that answer can give, if that is an earlier one than the present.
     pub readable: Option<SurvivingState>,
+    /// How many of the datafiles below the policy belong only to retained states.
+    pub held_datafiles: u64,
 }
 
 /// An earlier state that the remaining disks have.
@@ -30,6 +32,15 @@ pub struct SurvivingState {
     pub newer_bytes: u64,
     /// The position of the state in the push log, by which a takeover names it.
     pub position: u64,
+}
+
+/// What takeovers have set aside of a volume.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct SetAsideStatus {
+    /// The number of the oldest retained state that was set aside.
+    pub state: u64,
+    /// The epoch that the last of these takeovers began.
+    pub epoch: u64,
 }
 
 impl SafeState {

@@ -240,3 +240,44 @@ fn the_writer_keeps_its_copies_of_a_state_that_is_set_aside() {
         holds(status.contains("DATA_STRANDED"), &status)
     });
 }
+
+/// While a state was set aside, `sync` failed for its lost datafiles, and a rollback did not shut the writer out.
+#[test]
+fn a_state_that_is_set_aside_disturbs_neither_sync_nor_a_rollback() {
+    let Some(mut household) = Household::start(HomeLayout::Two) else {
+        return;
+    };
+    fill(&household, 1, 1);
+    household.run(Ams, "heal pause").ok();
+    household.power_off(Par);
+    household.wait_for_backends(Par, ABSENT);
+    ALBUM.add(&household.mount(), 2);
+    household.push();
+    household.power_on(Par, 100.0);
+    household.wait_for_backends(Par, &["up"]);
+    let mount = household.machine(Par).mount();
+    wait_for("the second home to follow", || {
+        holds(mount.join("photo-2").exists(), "not yet")
+    });
+    household.power_off(Ams);
+    household.run(Par, "takeover --data @/data --apply").ok();
+
+    household.run(Par, "heal resume").ok();
+    household
+        .run(Par, "volume set photos --survive location=0,node=0 --apply")
+        .ok();
+    ALBUM.add(&mount, 3);
+    wait_for_success("a sync", || household.run(Par, "sync @-mount"));
+    let status = household.run(Par, "status --json").stdout;
+    assert!(
+        status.contains("that only retained states of photos need"),
+        "{status}"
+    );
+
+    household
+        .run(Par, "volume rollback photos 2 --takeover --apply")
+        .ok();
+    // The mount looks at the cluster several times meanwhile.
+    sleep(BEYOND_TIMERS);
+    fs::write(mount.join("note"), "shut out").unwrap_err();
+}

@@ -274,6 +274,7 @@ fn a_takeover_revives_the_safe_state_and_keeps_the_present_until_it_is_discarded
         .unwrap()
         .unwrap();
     assert_eq!(aside.head.datafile, DatafileId(1_001));
+    assert_eq!(world.safe_state().unwrap().held_datafiles, 2);
     world.pause_repairs(false);
     world.mutate(Mutation::DiscardSetAside { volume: VOLUME });
     assert_eq!(records(&mut world), [(1, true), (2, true)]);

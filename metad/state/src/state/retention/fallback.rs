@@ -8,7 +8,8 @@ use crate::state::kv::{Kv, KvError, RowKey};
 use crate::state::settings::single;
 use crate::state::{ApplyCommandError, State, push_log, tails, tombstones};
 use qsfs_types::api::{Applied, MetadError, RetainedState, TailSegment, Verdict, Volume};
-use qsfs_zstor::id::{BackendId, DatafileId, VolumeId};
+use qsfs_types::internal::SetAsideStatus;
+use qsfs_zstor::id::{BackendId, DatafileId, Epoch, VolumeId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
@@ -18,6 +19,8 @@ struct SetAside {
     number: u64,
     /// The backends that were missing then.
     missing: BTreeSet<BackendId>,
+    /// The epoch that the last fallback began.
+    epoch: Epoch,
 }
 
 /// The label of the cluster carries these rows.
@@ -88,7 +91,9 @@ pub(in crate::state) fn fall_back<K: Kv>(
     let mut aside = state.row(&set_aside_key(id))?.unwrap_or(SetAside {
         number: row.next,
         missing: BTreeSet::new(),
+        epoch: volume.epoch,
     });
+    aside.epoch = volume.epoch.next();
     aside.missing.extend(missing);
     state.put_row(set_aside_key(id), &aside);
     row.changed_ms = Some(now_ms);
@@ -188,6 +193,17 @@ pub(in crate::state) fn discard<K: Kv>(
 }
 
 impl<K: Kv> State<K> {
+    /// What the status says about the states that were set aside.
+    #[doc(hidden)]
+    pub fn set_aside_status(&self, id: VolumeId) -> Result<Option<SetAsideStatus>, KvError> {
+        Ok(self
+            .row(&set_aside_key(id))?
+            .map(|aside: SetAside| SetAsideStatus {
+                state: aside.number,
+                epoch: aside.epoch.0,
+            }))
+    }
+
     /// The oldest state that a takeover has set aside, and that was not discarded.
     #[doc(hidden)]
     pub fn set_aside_state(&self, id: VolumeId) -> Result<Option<RetainedState>, KvError> {
