@@ -68,23 +68,25 @@ pub(super) fn remove(
             ) =>
         {
             let dir = path.with_file_name(PREFIX);
-            fs::DirBuilder::new().mode(0o700).create(&dir)?;
+            fs::DirBuilder::new()
+                .mode(0o700)
+                .create(&dir)
+                .map_err(why_not_renamed)?;
             let aside = dir.join(name);
             let removed = rename(path, &aside)
-                .map_err(Kept::from)
+                .map_err(why_not_renamed)
                 .and_then(|()| decide(aside));
             drop(fs::remove_dir(dir));
             removed
         }
-        Err(error)
-            if matches!(
-                error.kind(),
-                ErrorKind::StorageFull | ErrorKind::QuotaExceeded
-            ) =>
-        {
-            Err(Kept::SourceFull)
-        }
-        Err(error) => Err(error.into()),
+        Err(error) => Err(why_not_renamed(error)),
+    }
+}
+
+fn why_not_renamed(error: io::Error) -> Kept {
+    match error.kind() {
+        ErrorKind::StorageFull | ErrorKind::QuotaExceeded => Kept::SourceFull,
+        _ => error.into(),
     }
 }
 

@@ -9,7 +9,7 @@ use crate::control::call_with_progress;
 use crate::output::notice;
 use crate::units;
 use anyhow::Context as _;
-use qsfs_volume::control::{self, Client, MountLocation, requests};
+use qsfs_volume::control::{self, Client, ControlError, MountLocation, requests};
 use std::fs::Metadata;
 use std::os::unix::fs::MetadataExt as _;
 use std::sync::OnceLock;
@@ -38,6 +38,16 @@ fn check_mounted(mount: &MountLocation) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// The mount takes every caller for `qsfs sync`, and advises an option that a move does not have.
+fn without_advice_for_sync(mut error: ControlError) -> ControlError {
+    if let ControlError::Refused { text, .. } = &mut error
+        && let Some(advice) = text.find(". With --allow-degraded")
+    {
+        text.truncate(advice);
+    }
+    error
+}
+
 /// Waits until all copies are stored at full policy, and drops what this machine has cached of them.
 pub(super) fn store(mount: &MountLocation) -> anyhow::Result<()> {
     check_mounted(mount)?;
@@ -48,7 +58,9 @@ pub(super) fn store(mount: &MountLocation) -> anyhow::Result<()> {
     };
     Handle::current().block_on(async {
         crate::write_back::write_back(mount, crate::write_back::CommandDeadline::new(None)).await?;
-        call_with_progress("storing", &client, sync).await?;
+        call_with_progress("storing", &client, sync)
+            .await
+            .map_err(without_advice_for_sync)?;
         if let Some(kept) = client.call(requests::Evict).await?.kept_in_doubt() {
             anyhow::bail!(
                 "cannot read back from the backends, so the originals stay; kept: {kept}"

@@ -170,8 +170,8 @@ impl Copied {
         destination: &Destination,
     ) -> Result<(), Kept> {
         let verified = self.verify(users);
-        // An outdated copy would be a conflict for the next run.
-        if self.is_own && matches!(verified, Err(Kept::Changed | Kept::Differs)) {
+        // An outdated copy would be a conflict for the next run, and the copy of a file in use may soon be outdated.
+        if self.is_own && matches!(verified, Err(Kept::Changed | Kept::Differs | Kept::Open)) {
             drop(self.discard_copy(destination));
         }
         let mut lease = Some(verified?);

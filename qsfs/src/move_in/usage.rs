@@ -115,7 +115,7 @@ impl FileUsers {
 
     /// Fails if a copy of the file would probably be in vain.
     pub(super) fn check_idle(&self, path: &Path, found: &Metadata) -> Result<(), Kept> {
-        self.lease(path, found)?;
+        self.lease(path, found)?.check_readers()?;
         self.check_unleased(path, found)
     }
 

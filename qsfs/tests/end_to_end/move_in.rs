@@ -108,9 +108,11 @@ fn no_original_is_removed_while_the_volume_is_below_its_policy() {
     cluster.kill(&["loc1"]);
     cluster.wait_finding("LOCATION_DOWN");
     for _ in 0..2 {
-        cluster
+        let refused = cluster
             .run("move ~/source ~/mnt")
+            .code_is(15)
             .fails_naming(&["below policy", "same command continues"]);
+        assert!(!refused.stderr.contains("--allow-degraded"));
         assert!(source.join("only").exists());
     }
     cluster.start_again(&["loc1"]);

@@ -177,8 +177,9 @@ fn files_in_use_stay() {
     }
     assert_eq!(sh("ls -A old"), "image log mapped read socket");
     assert_eq!(sh("ls -A overlay"), "mapped pipe");
+    assert_eq!(sh("ls -A mnt/new"), "idle");
     drop(users);
-    sh("umount guest");
+    sh("umount guest; echo edited >> old/read");
     // The kernel releases a loop device in the background.
     qsfs_jepsen_tests::wait::wait_for_success("the move", || cluster.run("move ~/old ~/mnt/new"));
     assert_eq!(
@@ -391,4 +392,26 @@ fn paths_that_others_rely_on_stay() {
         sh("echo saved > pooled; cat a/app/db; ls merged; ls mnt/app"),
         "saved new old idle"
     );
+}
+
+/// A full source was reported as "No space left on device", which reads as if the volume were full.
+#[test]
+fn a_source_without_a_free_block_is_named_as_the_cause() {
+    let Some(cluster) = cluster_with(&["mkfs.ext4"]) else {
+        return;
+    };
+    let sh = |script| words(&cluster, script);
+    // The four names fill the block of their directory, and one of them is too long for a prefix.
+    sh("truncate -s 4M image; mkfs.ext4 -q -m 0 -b 1024 image; mkdir disk; mount -o loop,nodelalloc image disk
+        mkdir disk/old; touch disk/old/{a,b,c}$(printf %0200d) disk/old/$(printf %0255d)
+        dd if=/dev/zero of=disk/filler bs=1k || true");
+    let refused = cluster.run("move ~/disk/old ~/mnt/new").code_is(1).stderr;
+    assert_eq!(
+        refused.matches("its own disk is too full").count(),
+        4,
+        "{refused}"
+    );
+    sh("truncate -s -8K disk/filler; sync -f disk");
+    cluster.run("move ~/disk/old ~/mnt/new").ok();
+    assert_eq!(sh("ls -A disk/old; ls -A mnt/new | wc -l"), "4");
 }
