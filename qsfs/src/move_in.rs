@@ -21,6 +21,7 @@ mod directories;
 mod kept;
 mod ledger;
 mod own_data;
+mod parents;
 mod pool;
 mod source;
 mod stamp;
@@ -84,8 +85,7 @@ fn move_tree(arguments: &MoveArguments) -> anyhow::Result<()> {
         .into_iter()
         .map(|branch| SourceTree::open(branch, &own_data, arguments.assume_idle))
         .collect::<anyhow::Result<Vec<_>>>()?;
-    let parent = root.parent().unwrap_or(&root);
-    std::fs::create_dir_all(parent).with_context(|| format!("creating {}", parent.display()))?;
+    parents::create(&source, &root)?;
     let destination = Destination::new(&source, root, &mount.root, report.shared.is_some())?;
     let ledger = MoveLedger::create(&report.state_dir)?;
     let ended = move_all(&trees, &destination, &mount, &own_data, &ledger);

@@ -32,7 +32,7 @@ pub(super) enum XattrMatch {
     Different,
 }
 
-fn copy_owner(original: &Metadata, to: &Path) -> io::Result<()> {
+pub(super) fn copy_owner(original: &Metadata, to: &Path) -> io::Result<()> {
     let present = to.symlink_metadata()?;
     if (present.uid(), present.gid()) == (original.uid(), original.gid()) {
         return Ok(());
@@ -54,15 +54,32 @@ pub(super) fn copy_rights(
     mode: u32,
 ) -> io::Result<()> {
     copy_owner(original, to)?;
-    // An ACL that is inherited from the directory would admit users whom the original keeps out.
-    for name in xattr_names(to)? {
-        if name == ACCESS_ACL || name == DEFAULT_ACL {
-            rustix::fs::lremovexattr(to, &name[..])?;
-        }
-    }
+    remove_acls(to)?;
     copy_xattrs(from, to)?;
     if !original.is_symlink() {
         fs::set_permissions(to, fs::Permissions::from_mode(mode))?;
+    }
+    Ok(())
+}
+
+/// Makes a new directory admit the same users as `from`, which has the same owner. That owner can always fill it.
+pub(super) fn copy_access(from: &Path, original: &Metadata, to: &Path) -> io::Result<()> {
+    remove_acls(to)?;
+    if let Some(acl) = xattr(from, ACCESS_ACL)? {
+        rustix::fs::lsetxattr(to, ACCESS_ACL, &acl, XattrFlags::empty())?;
+    }
+    fs::set_permissions(
+        to,
+        fs::Permissions::from_mode(original.mode() | libc::S_IRWXU),
+    )
+}
+
+/// An ACL that is inherited from the directory would admit users whom the original keeps out.
+fn remove_acls(path: &Path) -> io::Result<()> {
+    for name in xattr_names(path)? {
+        if name == ACCESS_ACL || name == DEFAULT_ACL {
+            rustix::fs::lremovexattr(path, &name[..])?;
+        }
     }
     Ok(())
 }
@@ -179,6 +196,11 @@ pub(super) fn has_foreign_acl(from: &Path, copy: &Path) -> io::Result<bool> {
 pub(super) fn has_rights_of(found: &Metadata, original: &Metadata) -> bool {
     let rights = |of: &Metadata| (of.mode(), of.uid(), of.gid());
     rights(found) == rights(original)
+}
+
+/// Whether everybody can list and enter a directory. An ACL may keep single users out.
+pub(super) fn is_public(dir: &Path) -> io::Result<bool> {
+    Ok(dir.metadata()?.mode() & PUBLIC_BITS == PUBLIC_BITS && xattr(dir, ACCESS_ACL)?.is_none())
 }
 
 /// Whether the directory `to` may admit somebody whom the directory `from` keeps out.

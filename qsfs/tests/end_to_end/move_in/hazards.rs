@@ -415,3 +415,34 @@ fn a_source_without_a_free_block_is_named_as_the_cause() {
     cluster.run("move ~/disk/old ~/mnt/new").ok();
     assert_eq!(sh("ls -A disk/old; ls -A mnt/new | wc -l"), "4");
 }
+
+/// Files that only a private home had protected became readable, because the new parents had the usual rights.
+#[test]
+fn new_parents_are_as_private_as_those_of_the_source() {
+    let Some(cluster) = cluster_with(&["setfacl"]) else {
+        return;
+    };
+    let sh = |script: &str| words(&cluster, script);
+    // The directory of the test may have private parents itself.
+    let public = tempfile::tempdir_in("/tmp").unwrap();
+    std::os::unix::fs::symlink(public.path(), cluster.base().join("old")).unwrap();
+    sh("umask 022; mkdir mnt/share; setfacl -d -m u:1003:rwx mnt/share; chmod 755 old mnt; cd old
+        for dir in alice/{a,b} team/{a,inner/a} open/a; do mkdir -p $dir; echo text > $dir/file; done
+        chown 1000:1000 alice; chown 1000:1001 team; chown 1000:1003 team/inner
+        chmod 700 alice; chmod 750 team team/inner; setfacl -m u:1002:rx team");
+    for (from, to, readers) in [
+        ("alice/a", "homes/alice/a", "1000"),
+        ("open/a", "homes/open/a", "1000 1001 1002 1003"),
+        ("alice/b", "share/other/names/b", "1000"),
+        ("team/a", "share/team/a", "1000 1001 1002"),
+        ("team/inner/a", "both/a", "1000"),
+    ] {
+        sh(&format!("umask 022; {PROGRAM} move old/{from} mnt/{to}"));
+        let found = sh(&format!(
+            "cd mnt; for id in 1000 1001 1002 1003; do
+               if setpriv --reuid $id --regid $id --clear-groups grep -q text {to}/file; then echo $id; fi
+             done"
+        ));
+        assert_eq!(found, readers, "{to}");
+    }
+}
