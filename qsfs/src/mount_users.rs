@@ -33,7 +33,7 @@ impl fmt::Display for MountUser {
 }
 
 /// Device number of a filesystem: the same for all its files, even if it is mounted several times.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Device {
     major: u32,
     minor: u32,
@@ -42,16 +42,52 @@ pub(crate) struct Device {
 impl Device {
     /// Device number of the filesystem that contains `path`, from the kernel's cached attributes.
     pub(crate) fn of(path: &Path) -> std::io::Result<Self> {
-        let (major, minor) = match statx(CWD, path, AtFlags::STATX_DONT_SYNC, StatxFlags::empty()) {
-            Ok(found) => (found.stx_dev_major, found.stx_dev_minor),
+        Ok(LocalInode::of(path)?.device)
+    }
+}
+
+/// Identifies a file on this machine, whichever path leads to it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct LocalInode {
+    pub(crate) device: Device,
+    number: u64,
+}
+
+impl LocalInode {
+    /// Identifies the file that `path` leads to, from the kernel's cached attributes.
+    pub(crate) fn of(path: &Path) -> std::io::Result<Self> {
+        Self::find(path, AtFlags::empty())
+    }
+
+    /// Like [`Self::of`], but follows no symlink and starts no automount at the end of the path.
+    pub(crate) fn of_entry(path: &Path) -> std::io::Result<Self> {
+        Self::find(path, AtFlags::SYMLINK_NOFOLLOW | AtFlags::NO_AUTOMOUNT)
+    }
+
+    fn find(path: &Path, flags: AtFlags) -> std::io::Result<Self> {
+        // FUSE refuses any requested field on the mount of another user. Other mounts give the inode number unasked.
+        let (major, minor, number) = match statx(
+            CWD,
+            path,
+            flags | AtFlags::STATX_DONT_SYNC,
+            StatxFlags::empty(),
+        ) {
+            Ok(found) => (found.stx_dev_major, found.stx_dev_minor, found.stx_ino),
             // Before Linux 4.11 there is only `stat`, which may ask the filesystem.
             Err(rustix::io::Errno::NOSYS) => {
-                let device = rustix::fs::stat(path)?.st_dev;
-                (rustix::fs::major(device), rustix::fs::minor(device))
+                let found = rustix::fs::statat(CWD, path, flags)?;
+                (
+                    rustix::fs::major(found.st_dev),
+                    rustix::fs::minor(found.st_dev),
+                    found.st_ino,
+                )
             }
             Err(error) => return Err(error.into()),
         };
-        Ok(Self { major, minor })
+        Ok(Self {
+            device: Device { major, minor },
+            number,
+        })
     }
 }
 
@@ -125,8 +161,13 @@ pub(crate) fn open_pipes(device: Device) -> impl Iterator<Item = PathBuf> {
     })
 }
 
+/// Lists the directories of all processes in `/proc`.
+pub(crate) fn processes() -> impl Iterator<Item = PathBuf> {
+    pids().map(|pid| format!("/proc/{pid}").into())
+}
+
 fn descriptors() -> impl Iterator<Item = PathBuf> {
-    pids().flat_map(|pid| entries(Path::new(&format!("/proc/{pid}/fd"))))
+    processes().flat_map(|process| entries(&process.join("fd")))
 }
 
 fn pids() -> impl Iterator<Item = i32> {
@@ -136,7 +177,7 @@ fn pids() -> impl Iterator<Item = i32> {
 }
 
 /// Lists a directory; empty if the process has exited or belongs to another user.
-fn entries(dir: &Path) -> Vec<PathBuf> {
+pub(crate) fn entries(dir: &Path) -> Vec<PathBuf> {
     let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
     entries.map(|entry| entry.path()).collect()
 }

@@ -14,12 +14,15 @@
 mod aside;
 mod attributes;
 mod batch;
+mod configured;
 mod copied;
 mod copy;
+mod dependents;
 mod destination;
 mod directories;
 mod kept;
 mod ledger;
+mod overlays;
 mod own_data;
 mod parents;
 mod pool;
@@ -43,7 +46,6 @@ use source::SourceTree;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use tokio::runtime::Handle;
-use usage::FileUsers;
 use walk::Walk;
 
 #[derive(Debug, Args)]
@@ -112,13 +114,12 @@ fn move_all(
     ledger: &MoveLedger,
 ) -> anyhow::Result<()> {
     for (number, tree) in trees.iter().enumerate() {
-        let users = FileUsers::new(tree.device, tree.leases);
-        let batch = MoveBatch::new(mount, destination, ledger, users);
+        let batch = MoveBatch::new(mount, destination, ledger, &tree.users);
         Walk::new(&trees[..number], tree, destination, own_data, ledger, batch).run()?;
     }
     directories::finish_copies(ledger, destination)?;
     batch::store(mount)?;
-    directories::remove_originals(ledger, destination)
+    directories::remove_originals(trees, ledger, destination)
 }
 
 /// Returns the destination without symlinks, and the mount that it is in, or will be in.

@@ -1,5 +1,6 @@
 //! The kernel's mount table, `/proc/self/mountinfo`. Reading it never blocks on a filesystem.
 
+use std::collections::BTreeSet;
 use std::ffi::{OsStr, OsString};
 use std::os::fd::AsRawFd as _;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
@@ -65,52 +66,6 @@ impl MountId {
         self.entry().is_some_and(|line| line.is_volume())
     }
 
-    /// Returns the paths in this mount that are the sources of bind mounts, also of those in the containers whose
-    /// processes can be seen.
-    pub fn bind_sources(self) -> std::collections::BTreeSet<PathBuf> {
-        let mut sources = std::collections::BTreeSet::new();
-        let Some(own) = self.entry() else {
-            return sources;
-        };
-        for table in tables_of_processes() {
-            let lines = parse(&table)
-                .into_iter()
-                .filter(|line| line.device == own.device);
-            sources.extend(
-                lines.filter_map(|line| {
-                    Some(own.path.join(line.root.strip_prefix(&own.root).ok()?))
-                }),
-            );
-        }
-        sources
-    }
-
-    /// Returns the sources of bind mounts below all mounts of a type of filesystem.
-    pub fn bind_sources_of_type(kind: &str) -> Vec<PathBuf> {
-        let table = std::fs::read("/proc/self/mountinfo").unwrap_or_default();
-        let lines = parse(&table).into_iter().filter(|line| line.kind == kind);
-        lines
-            .flat_map(|line| {
-                let mut sources = Self(line.id).bind_sources();
-                sources.remove(&line.path);
-                sources
-            })
-            .collect()
-    }
-
-    /// Returns the canonical paths in this mount that are layers of mounted overlays. The kernel names a layer as it
-    /// was given, so those with relative paths are not found.
-    pub fn overlay_layers(self) -> std::collections::BTreeSet<PathBuf> {
-        let given: std::collections::BTreeSet<_> = tables_of_processes()
-            .flat_map(|table| parse_layers(&table))
-            .collect();
-        given
-            .into_iter()
-            .filter(|layer| layer.is_absolute() && Self::of(layer).is_ok_and(|mount| mount == self))
-            .flat_map(std::fs::canonicalize)
-            .collect()
-    }
-
     /// Returns the paths at which other mounts of the filesystem show `path`, which must be canonical.
     pub fn other_paths_of(self, path: &Path) -> Vec<PathBuf> {
         let Some(own) = self.entry() else {
@@ -129,10 +84,111 @@ impl MountId {
     }
 }
 
-/// Reads the mount table of each process that can be seen.
-fn tables_of_processes() -> impl Iterator<Item = Vec<u8>> {
-    let processes = std::fs::read_dir("/proc").into_iter().flatten().flatten();
-    processes.flat_map(|process| std::fs::read(process.path().join("mountinfo")))
+/// An overlay in any mount namespace.
+#[derive(Debug)]
+pub struct MountedOverlay {
+    /// The path by which this process reaches the root directory of a process that has the overlay.
+    pub process_root: PathBuf,
+    /// The mount point, below `process_root`.
+    pub path: PathBuf,
+    /// The layers and the work directory as they were given. They may be relative, or from another namespace.
+    pub layers: Vec<PathBuf>,
+}
+
+/// The mounts of all processes that can be seen, which include those of containers.
+#[derive(Debug, Default)]
+pub struct MountTables {
+    own: Vec<MountTableEntry>,
+    /// The sources and mount points of all mounts, each as a device and a path from the root of that filesystem.
+    attached: BTreeSet<(String, PathBuf)>,
+    /// Each overlay once, however often it is mounted.
+    pub overlays: Vec<MountedOverlay>,
+}
+
+impl MountTables {
+    /// Reads the table of this process, and each different table of another process.
+    pub fn read() -> std::io::Result<Self> {
+        let own = std::fs::read("/proc/self/mountinfo")?;
+        let mut tables = Self {
+            own: parse(&own),
+            ..Self::default()
+        };
+        let mut overlay_devices = BTreeSet::new();
+        tables.add(&own, Path::new("/"), &mut overlay_devices);
+        let mut views = BTreeSet::new();
+        for process in std::fs::read_dir("/proc")?
+            .flatten()
+            .map(|entry| entry.path())
+        {
+            let link = |name| process.join(name).read_link().ok();
+            let view = link("ns/mnt").zip(link("root"));
+            if view.as_ref().is_none_or(|view| !views.contains(view))
+                && let Ok(table) = std::fs::read(process.join("mountinfo"))
+            {
+                views.extend(view);
+                tables.add(&table, &process.join("root"), &mut overlay_devices);
+            }
+        }
+        Ok(tables)
+    }
+
+    fn add(&mut self, table: &[u8], process_root: &Path, overlay_devices: &mut BTreeSet<String>) {
+        let mut mounts = std::collections::BTreeMap::new();
+        for line in table.split(|&byte| byte == b'\n') {
+            let Some(mount) = parse(line).pop() else {
+                continue;
+            };
+            if mount.kind == "overlay" && overlay_devices.insert(mount.device.clone()) {
+                self.overlays.push(MountedOverlay {
+                    process_root: process_root.to_owned(),
+                    path: process_root.join(mount.path.strip_prefix("/").unwrap_or(&mount.path)),
+                    layers: parse_layers(line),
+                });
+            }
+            mounts.insert(mount.id, mount);
+        }
+        for mount in mounts.values() {
+            self.attached
+                .insert((mount.device.clone(), mount.root.clone()));
+            if let Some(parent) = mounts.get(&mount.parent)
+                && let Ok(below) = mount.path.strip_prefix(&parent.path)
+            {
+                self.attached
+                    .insert((parent.device.clone(), parent.root.join(below)));
+            }
+        }
+    }
+
+    /// Returns the mounts of this process that have a type of filesystem, with their paths.
+    pub fn of_type(&self, kind: &str) -> Vec<(MountId, &Path)> {
+        let lines = self.own.iter().filter(|line| line.kind == kind);
+        lines
+            .map(|line| (MountId(line.id), line.path.as_path()))
+            .collect()
+    }
+
+    /// Returns the paths below a mount of this process that are sources of bind mounts, or mount points. The kernel
+    /// lets a mount point of another namespace be removed, and then detaches what is mounted there.
+    pub fn attached_paths(&self, mount: MountId) -> Vec<PathBuf> {
+        let Some(own) = self.own.iter().find(|line| line.id == mount.0) else {
+            return Vec::new();
+        };
+        self.attached
+            .iter()
+            .filter(|(device, path)| *device == own.device && *path != own.root)
+            .filter_map(|(_, path)| Some(own.path.join(path.strip_prefix(&own.root).ok()?)))
+            .collect()
+    }
+}
+
+/// Returns the sources and the mount points in the text of an fstab, as far as they are absolute paths.
+pub fn fstab_paths(text: &str) -> Vec<PathBuf> {
+    text.lines()
+        .filter(|line| !line.trim_start().starts_with('#'))
+        .flat_map(|line| line.split_ascii_whitespace().take(2))
+        .filter(|field| field.starts_with('/'))
+        .map(|field| OsString::from_vec(unescape(field.as_bytes())).into())
+        .collect()
 }
 
 /// The visible mount at exactly this path.
@@ -243,6 +299,8 @@ fn parse_layers(table: &[u8]) -> Vec<PathBuf> {
     }
     layers
         .into_iter()
+        // Two colons come before the layers that have only data.
+        .filter(|path| !path.is_empty())
         .map(|path| OsString::from_vec(path).into())
         .collect()
 }

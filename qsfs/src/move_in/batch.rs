@@ -75,7 +75,7 @@ pub(super) struct MoveBatch<'a> {
     mount: &'a MountLocation,
     destination: &'a Destination,
     ledger: &'a MoveLedger,
-    users: FileUsers,
+    users: &'a FileUsers,
     files: Vec<Copied>,
     paths_bytes: usize,
     /// Bytes that may still be copied before the batch must be finished.
@@ -89,7 +89,7 @@ impl<'a> MoveBatch<'a> {
         mount: &'a MountLocation,
         destination: &'a Destination,
         ledger: &'a MoveLedger,
-        users: FileUsers,
+        users: &'a FileUsers,
     ) -> Self {
         Self {
             mount,
@@ -187,9 +187,10 @@ impl<'a> MoveBatch<'a> {
             return Ok(());
         }
         store(self.mount)?;
+        self.users.forget_search();
         let files = std::mem::take(&mut self.files);
         self.paths_bytes = 0;
-        let results = remove_originals(&files, &self.users, self.destination);
+        let results = remove_originals(&files, self.users, self.destination);
         for (file, removed) in files.iter().zip(results) {
             match removed {
                 Ok(()) => {

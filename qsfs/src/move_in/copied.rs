@@ -171,7 +171,12 @@ impl Copied {
     ) -> Result<(), Kept> {
         let verified = self.verify(users);
         // An outdated copy would be a conflict for the next run, and the copy of a file in use may soon be outdated.
-        if self.is_own && matches!(verified, Err(Kept::Changed | Kept::Differs | Kept::Open)) {
+        if self.is_own
+            && matches!(
+                verified,
+                Err(Kept::Changed | Kept::Differs | Kept::Open | Kept::Mounted | Kept::Layer(_))
+            )
+        {
             drop(self.discard_copy(destination));
         }
         let mut lease = Some(verified?);
@@ -198,7 +203,9 @@ impl Copied {
         let lease = users.lease(from, &self.original)?;
         let is_equal = self.compare_attributes(to, &self.copy)? == XattrMatch::Complete
             && copy::is_equal(from, &self.original, to, || lease.check())?;
-        users.check_unleased(from, &self.original)?;
+        for name in &self.names {
+            users.check_unleased(&name.from, &self.original)?;
+        }
         self.check_unchanged()?;
         require(is_equal, self.mismatch())?;
         lease.check_readers()?;

@@ -10,6 +10,7 @@ use super::copied::MovedName;
 use super::destination::Destination;
 use super::kept::{Kept, require};
 use super::ledger::{MoveLedger, NotedName};
+use super::source::SourceTree;
 use crate::output::{notice, printable};
 use rustix::fs::{Timespec, XattrFlags};
 use std::fs::{self, Metadata};
@@ -170,9 +171,13 @@ fn finish(dir: &Path, destination: &Destination) -> Result<(), Kept> {
 
 /// Removes the empty directories of the source, whose copies must be stored. Reports all that the walk has not seen.
 pub(super) fn remove_originals(
+    trees: &[SourceTree],
     ledger: &MoveLedger,
     destination: &Destination,
 ) -> anyhow::Result<()> {
+    for tree in trees {
+        tree.users.forget_search();
+    }
     for noted in ledger.directories() {
         let noted = noted?;
         let MovedName { from, to } = noted.name();
@@ -181,7 +186,7 @@ pub(super) fn remove_originals(
         }
         if report_remains(&from, ledger)? || to == destination.root {
             ledger.note_staying(&from)?;
-        } else if let Err(why) = remove_original(&noted, destination) {
+        } else if let Err(why) = remove_original(trees, &noted, destination) {
             ledger.leave(&from, &why)?;
         }
     }
@@ -209,7 +214,11 @@ fn report_remains(dir: &Path, ledger: &MoveLedger) -> anyhow::Result<bool> {
     Ok(has_entries)
 }
 
-fn remove_original(noted: &NotedName, destination: &Destination) -> Result<(), Kept> {
+fn remove_original(
+    trees: &[SourceTree],
+    noted: &NotedName,
+    destination: &Destination,
+) -> Result<(), Kept> {
     let MovedName { from, to } = noted.name();
     let original = from.symlink_metadata()?;
     // The inode number does not count, because FAT gives a directory a new one when it has left the kernel's cache.
@@ -227,5 +236,8 @@ fn remove_original(noted: &NotedName, destination: &Destination) -> Result<(), K
     )?;
     let xattrs = attributes::compare_xattrs(&from, &to)?;
     require(xattrs == XattrMatch::Complete, Kept::OtherAttributes(to))?;
+    for tree in trees.iter().filter(|tree| from.starts_with(&tree.root)) {
+        tree.users.check_unleased(&from, &original)?;
+    }
     Ok(fs::remove_dir(from)?)
 }

@@ -1,4 +1,4 @@
-//! The problems for which an original stays. Each of them makes the command fail in the end.
+//! The reasons for which an original stays. All but [`Kept::Configured`] make the command fail in the end.
 
 use crate::units;
 use rustix::io::Errno;
@@ -14,6 +14,12 @@ pub(super) enum Kept {
     Open,
     #[error("it is mounted elsewhere, as in a container; stop the container, or unmount it")]
     Mounted,
+    #[error("it belongs to a mounted overlay; stop its container, or unmount {}", .0.display())]
+    Layer(PathBuf),
+    #[error("it is the working directory of a program; leave it, or stop the program")]
+    WorkingDirectory,
+    #[error("/etc/fstab, a mount unit or the configuration of QSFS needs this path")]
+    Configured,
     #[error("its own disk is too full to rename it before its removal; free a few KiB there")]
     SourceFull,
     #[error(

@@ -97,10 +97,10 @@ impl MoveLedger {
         self.note_staying(path)
     }
 
-    /// Reports a path that stays because of a problem.
+    /// Reports a path that stays, and counts it if the reason is a problem.
     pub(super) fn leave(&self, path: &Path, why: &Kept) -> anyhow::Result<()> {
         self.totals.update(|totals| Totals {
-            left: totals.left + 1,
+            left: totals.left + u64::from(!matches!(why, Kept::Configured)),
             ..totals
         });
         self.skip(path, why)

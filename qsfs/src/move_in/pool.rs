@@ -4,9 +4,9 @@
 //! different files, or the copy in the volume. So files are moved from the branches, and never through the pool.
 
 use super::{attributes, stamp};
+use crate::mount_users::{Device, LocalInode};
 use anyhow::{Context as _, ensure};
-use qsfs_fuse_client::internal::MountId;
-use std::collections::BTreeSet;
+use qsfs_fuse_client::internal::{MountId, MountTables};
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
@@ -28,16 +28,37 @@ pub(super) fn is_pooled(dir: &Path) -> bool {
     is_mergerfs(dir) || matches!(attributes::xattr(dir, ALL_PATHS), Ok(Some(_)))
 }
 
-/// Returns the sources of bind mounts in a mount, and the paths on branches that are bind-mounted through a pool.
-pub(super) fn bind_sources(mount: MountId) -> BTreeSet<PathBuf> {
-    let mut sources = mount.bind_sources();
-    for pooled in MountId::bind_sources_of_type(FILESYSTEM_TYPE) {
-        if let Ok(Some(paths)) = attributes::xattr(&pooled, ALL_PATHS) {
-            let paths = paths.split(|byte| *byte == 0).map(OsStr::from_bytes);
-            sources.extend(paths.flat_map(std::fs::canonicalize));
-        }
+/// The mounted pools. Whoever uses a path in a pool relies on the files behind it.
+pub(super) struct MountedPools(Vec<(MountId, Device)>);
+
+impl MountedPools {
+    pub(super) fn new(tables: &MountTables) -> Self {
+        let pools = tables.of_type(FILESYSTEM_TYPE).into_iter();
+        Self(
+            pools
+                .filter_map(|(mount, path)| Some((mount, Device::of(path).ok()?)))
+                .collect(),
+        )
     }
-    sources
+
+    pub(super) fn mounts(&self) -> impl Iterator<Item = MountId> {
+        self.0.iter().map(|(mount, _)| *mount)
+    }
+
+    /// Returns the file or symlink at a path. In a pool, the files of that name on all branches follow.
+    pub(super) fn inodes_at(&self, path: &Path) -> Vec<LocalInode> {
+        let Ok(shown) = LocalInode::of_entry(path) else {
+            return Vec::new();
+        };
+        let mut inodes = vec![shown];
+        if self.0.iter().any(|(_, device)| *device == shown.device)
+            && let Ok(Some(paths)) = attributes::xattr(path, ALL_PATHS)
+        {
+            let paths = paths.split(|byte| *byte == 0).map(OsStr::from_bytes);
+            inodes.extend(paths.map(Path::new).flat_map(LocalInode::of_entry));
+        }
+        inodes
+    }
 }
 
 /// Returns the directories whose contents `source` shows, without `destination`. Outside of a pool, that is `source`.

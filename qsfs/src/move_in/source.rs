@@ -1,13 +1,13 @@
 //! Examines a directory whose contents are to be moved, and refuses it if the move could not be safe.
 
+use super::kept::Kept;
 use super::own_data::OwnData;
 use super::pool;
-use super::usage::LeaseRule;
+use super::usage::{FileUsers, LeaseRule};
 use crate::mount_users::Device;
 use anyhow::{Context as _, bail, ensure};
 use qsfs_fuse_client::internal::MountId;
 use qsfs_volume::control;
-use std::collections::BTreeSet;
 use std::fs::{File, TryLockError};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
@@ -20,14 +20,10 @@ const LOCAL_TYPES: [&str; 7] = [
 /// A directory with originals, which is locked against a second move.
 pub(super) struct SourceTree {
     pub(super) root: PathBuf,
-    pub(super) device: Device,
-    pub(super) leases: LeaseRule,
+    device: Device,
+    pub(super) users: FileUsers,
     /// Whether its filesystem may show the files of another one, which could be the volume.
     pub(super) is_view: bool,
-    /// The files and directories that bind mounts show elsewhere. A mount takes no lease.
-    pub(super) bind_sources: BTreeSet<PathBuf>,
-    /// The directories whose files a mounted overlay shows.
-    pub(super) overlay_layers: BTreeSet<PathBuf>,
     mount: MountId,
     _lock: File,
 }
@@ -50,7 +46,9 @@ impl SourceTree {
             !pool::is_pooled(&root),
             "{shown} shows a pool, which would also remove files that it hides; move the directory of each disk instead"
         );
-        for path in mount.other_paths_of(&root).iter().chain([&root]) {
+        let mut paths = mount.other_paths_of(&root);
+        paths.push(root.clone());
+        for path in &paths {
             if let Some(needed) = path.ancestors().find(|dir| own_data.has_directory(dir)) {
                 bail!(
                     "{} holds data of QSFS itself, which must stay where it is",
@@ -69,29 +67,24 @@ impl SourceTree {
             "{shown} is on a filesystem of the type {kind}, where the kernel cannot tell which files are in use; give \
              the disk that has the files, or stop all programs that use them and add --assume-idle"
         );
-        // The path of a layer leads to the overlay itself if that is mounted over it.
-        let overlay_layers = match kind.as_str() {
-            "overlay" => BTreeSet::new(),
-            _ => mount.overlay_layers(),
-        };
-        ensure!(
-            !root.ancestors().any(|dir| overlay_layers.contains(dir)),
-            "{shown} is in a layer of a mounted overlay; stop its container, or unmount it"
-        );
         let leases = match assume_idle {
             false => LeaseRule::Required,
             true if sees_users || kind.starts_with("fuse") => LeaseRule::IfSupported,
             true => LeaseRule::Unused,
         };
+        let users = FileUsers::new(&root, leases)?;
+        for path in &paths {
+            if let Err(why @ Kept::Layer(_)) = users.check_layers(path) {
+                bail!("{shown} stays: {why}");
+            }
+        }
         if let Err(TryLockError::WouldBlock) = lock.try_lock() {
             bail!("another `qsfs move` is moving {shown}");
         }
         Ok(Self {
             device: Device::of(&root)?,
-            bind_sources: pool::bind_sources(mount),
-            overlay_layers,
             root,
-            leases,
+            users,
             is_view,
             mount,
             _lock: lock,

@@ -1,8 +1,11 @@
-//! Tells whether a path still leads to the file that it led to earlier.
+//! Tells how a path leads to its file, and whether it still leads to the file that it led to earlier.
 
 use std::fs::{File, Metadata};
 use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
-use std::path::Path;
+use std::path::{Path, PathBuf};
+
+/// The limit of Linux on the symlinks in one lookup.
+const SYMLINKS_MAX: usize = 40;
 
 /// Returns a handle on a file of any type, which does not count as opening it.
 pub(super) fn handle(path: &Path) -> std::io::Result<File> {
@@ -35,4 +38,21 @@ pub(super) fn is_unchanged(path: &Path, then: &Metadata) -> bool {
     let changed = |of: &Metadata| (of.ctime(), of.ctime_nsec());
     path.symlink_metadata()
         .is_ok_and(|now| is_same_version(&now, then) && changed(&now) == changed(then))
+}
+
+/// Returns all entries that the lookup of a path passes, also inside of symlinks. They need not exist.
+pub(super) fn way_to(path: &Path) -> Vec<PathBuf> {
+    let mut way = Vec::new();
+    let mut pending = vec![path.to_owned()];
+    for _ in 0..=SYMLINKS_MAX {
+        let Some(path) = pending.pop() else { break };
+        // A slash at the end would hide a symlink.
+        for step in path.components().as_path().ancestors() {
+            if !way.iter().any(|known| known == step) {
+                pending.extend(step.read_link().map(|target| step.with_file_name(target)));
+                way.push(step.to_owned());
+            }
+        }
+    }
+    way
 }

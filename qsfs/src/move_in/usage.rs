@@ -2,20 +2,21 @@
 //!
 //! The kernel grants a read lease (`F_SETLEASE` in fcntl(2)) only while nobody can write the file, be it a process in
 //! another container, a mapping or a loop device. Whoever opens the file for writing later breaks the lease, and waits
-//! until it is given up. `/proc` adds what leases miss: pipes, and mappings through an overlay.
+//! until it is given up. [`Dependents`] adds what leases miss, such as pipes, mounts, and mappings through an overlay.
 
+use super::dependents::Dependents;
 use super::kept::{Kept, require};
-use super::{copy, pool, stamp};
-use crate::mount_users::{self, Device};
+use super::{configured, copy, stamp};
+use crate::mount_users::Device;
 use libc::c_int;
 use qsfs_fuse_client::internal::{LinuxVersion, MountId};
 use std::collections::BTreeSet;
 use std::fs::{File, Metadata};
 use std::io::{self, ErrorKind};
 use std::os::fd::AsRawFd as _;
-use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
+use std::os::unix::fs::FileTypeExt as _;
 use std::os::unix::net::UnixDatagram;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -96,17 +97,21 @@ impl FileLease {
 pub(super) struct FileUsers {
     device: Device,
     rule: LeaseRule,
-    /// The time of the last search of `/proc`, and the inodes that it has found.
-    searched: Mutex<Option<(Instant, BTreeSet<u64>)>>,
+    mount: MountId,
+    configured: BTreeSet<PathBuf>,
+    /// The time and the result of the last search.
+    searched: Mutex<Option<(Instant, Dependents)>>,
 }
 
 impl FileUsers {
-    pub(super) fn new(device: Device, rule: LeaseRule) -> Self {
-        Self {
-            device,
+    pub(super) fn new(dir: &Path, rule: LeaseRule) -> io::Result<Self> {
+        Ok(Self {
+            device: Device::of(dir)?,
             rule,
+            mount: MountId::of(dir)?,
+            configured: configured::paths(),
             searched: Mutex::new(None),
-        }
+        })
     }
 
     pub(super) fn lease(&self, path: &Path, found: &Metadata) -> Result<FileLease, Kept> {
@@ -121,29 +126,32 @@ impl FileUsers {
 
     /// Fails for the uses that a lease does not show.
     pub(super) fn check_unleased(&self, path: &Path, found: &Metadata) -> Result<(), Kept> {
-        if found.file_type().is_socket() {
-            return require(!is_bound(path)?, Kept::Open);
-        }
+        self.ask(|dependents| dependents.check(path, found))?;
+        require(
+            !found.file_type().is_socket() || !is_bound(path)?,
+            Kept::Open,
+        )
+    }
+
+    /// Fails if an overlay needs this path, or all that is below it.
+    pub(super) fn check_layers(&self, path: &Path) -> Result<(), Kept> {
+        self.ask(|dependents| dependents.check_layers(path))
+    }
+
+    /// Makes the next check search again, so that it notices all that has begun until now.
+    pub(super) fn forget_search(&self) {
+        *self.searched.lock().unwrap_or_else(PoisonError::into_inner) = None;
+    }
+
+    fn ask(&self, check: impl FnOnce(&mut Dependents) -> Result<(), Kept>) -> Result<(), Kept> {
         let mut searched = self.searched.lock().unwrap_or_else(PoisonError::into_inner);
-        searched.take_if(|(time, _)| time.elapsed() > SEARCH_AGE_MAX);
-        let (_, used) = searched.get_or_insert_with(|| {
-            let open =
-                mount_users::written_files(self.device).chain(mount_users::open_pipes(self.device));
-            let open = open.filter_map(|link| Some(link.metadata().ok()?.ino()));
-            // A container may have started since the walk has begun.
-            let mount = path.parent().and_then(|dir| MountId::of(dir).ok());
-            let bound = mount
-                .into_iter()
-                .flat_map(pool::bind_sources)
-                .flat_map(|source| source.symlink_metadata());
-            let bound = bound.filter(|source| source.dev() == found.dev());
-            let used = open
-                .chain(bound.map(|source| source.ino()))
-                .chain(mount_users::mapped_files(self.device).into_keys())
-                .collect();
-            (Instant::now(), used)
-        });
-        require(!used.contains(&found.ino()), Kept::Open)
+        match &mut *searched {
+            Some((time, dependents)) if time.elapsed() <= SEARCH_AGE_MAX => check(dependents),
+            outdated => {
+                let dependents = Dependents::search(self.device, self.mount, &self.configured)?;
+                check(&mut outdated.insert((Instant::now(), dependents)).1)
+            }
+        }
     }
 }
 

@@ -84,11 +84,6 @@ impl<'a> Walk<'a> {
             Err(error) => self.ledger.leave(&name.from, &error.into()),
             Ok((Some(why), _)) => self.ledger.skip(&name.from, why),
             Ok((None, found)) if found.is_dir() => self.directory(name, &found),
-            Ok((None, found))
-                if found.nlink() == 1 && self.tree.bind_sources.contains(&name.from) =>
-            {
-                self.ledger.leave(&name.from, &Kept::Mounted)
-            }
             Ok((None, found)) if found.nlink() > 1 => {
                 self.ledger.note_link(self.earlier.len(), name, &found)
             }
@@ -143,9 +138,6 @@ impl<'a> Walk<'a> {
             }
             self.listed_names -= part.len();
             if part.len() < count {
-                if name.from != self.tree.root && self.tree.bind_sources.contains(&name.from) {
-                    self.ledger.leave(&name.from, &Kept::Mounted)?;
-                }
                 return self.ledger.note_directory(name, original);
             }
         }
@@ -156,10 +148,7 @@ impl<'a> Walk<'a> {
         name: &MovedName,
         original: &Metadata,
     ) -> Result<(ReadDir, Option<ViewProbe>), Kept> {
-        require(
-            !self.tree.overlay_layers.contains(&name.from),
-            Kept::Mounted,
-        )?;
+        self.tree.users.check_layers(&name.from)?;
         directories::prepare(name, original, self.destination)?;
         // A pool shows a directory with the rights that it has on its first branch.
         let below = name

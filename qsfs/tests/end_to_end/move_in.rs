@@ -1,5 +1,6 @@
 //! `qsfs move`, which moves a tree into a volume without ever leaving a file in only one unsafe place.
 
+mod dependents;
 mod hazards;
 
 use crate::filled_cluster::assert_has;

@@ -3,7 +3,6 @@
 #![expect(clippy::unwrap_used, reason = "tests")]
 
 use super::*;
-use crate::mount_users::Device;
 use crate::move_in::usage::LeaseRule;
 use qsfs_jepsen_tests::dev_cluster::shell;
 use std::fs::File;
@@ -37,7 +36,7 @@ impl OneMove {
                 to: base.join("new/file"),
             },
             destination: Destination::new(base, base.join("new"), base, false).unwrap(),
-            users: FileUsers::new(Device::of(base).unwrap(), LeaseRule::Required),
+            users: FileUsers::new(base, LeaseRule::Required).unwrap(),
             dir,
             _alone,
         }

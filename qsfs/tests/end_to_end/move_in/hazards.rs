@@ -27,19 +27,19 @@ const PEAK_MEMORY: &str = "import resource, subprocess, sys
 subprocess.run(sys.argv[1:], check=True, stdout=sys.stderr)
 print(resource.getrusage(resource.RUSAGE_CHILDREN).ru_maxrss)";
 
-fn cluster_with(programs: &[&str]) -> Option<DevCluster> {
+pub(super) fn cluster_with(programs: &[&str]) -> Option<DevCluster> {
     (is_root_to("mount filesystems and change owners") && has_programs(programs))
         .then(|| patient_cluster(""))?
 }
 
 /// Runs a script in the directory of the test, and returns the words of its output.
-fn words(cluster: &DevCluster, script: &str) -> String {
+pub(super) fn words(cluster: &DevCluster, script: &str) -> String {
     let output = shell(cluster.base(), &format!("export LC_ALL=C; {script}"));
     output.split_whitespace().collect::<Vec<_>>().join(" ")
 }
 
 /// A command that runs in the directory of the test.
-fn command(cluster: &DevCluster, program: &str) -> Command {
+pub(super) fn command(cluster: &DevCluster, program: &str) -> Command {
     let mut command = Command::new(program);
     command
         .current_dir(cluster.base())
@@ -383,7 +383,10 @@ fn paths_that_others_rely_on_stay() {
     for source in ["pool/app", "a/app"] {
         cluster
             .run(&format!("move ~/{source} ~/mnt/app"))
-            .fails_naming(&["db stays: it is mounted", "upper stays: it is mounted"]);
+            .fails_naming(&[
+                "db stays: it is mounted",
+                "upper stays: it belongs to a mounted overlay",
+            ]);
     }
     cluster
         .run("move ~/a/app/upper ~/mnt/upper")

@@ -1,0 +1,174 @@
+//! Mounts, programs and configurations that need a path of the source, although they have no file open.
+
+use super::hazards::{cluster_with, command, words};
+use crate::harness::PROGRAM;
+use qsfs_jepsen_tests::wait::holds;
+use qsfs_jepsen_tests::{DevCluster, wait_for};
+use std::fs::{self, File};
+use std::process::{Child, Stdio};
+
+/// A process with a mount namespace of its own. Its mounts end with it, because no other test can inherit them.
+struct MountNamespace<'a> {
+    cluster: &'a DevCluster,
+    process: Child,
+}
+
+impl<'a> MountNamespace<'a> {
+    fn start(cluster: &'a DevCluster, script: &str) -> Self {
+        let process = command(cluster, "unshare")
+            .args(["-m", "bash", "-ec", &format!("{script}\nexec cat")])
+            .stdin(Stdio::piped())
+            .spawn()
+            .unwrap();
+        let name = format!("/proc/{}/comm", process.id());
+        let namespace = Self { cluster, process };
+        wait_for("the mounts", || {
+            holds(
+                fs::read(&name).unwrap() == b"cat\n",
+                "the script has not succeeded",
+            )
+        });
+        namespace
+    }
+
+    /// Runs a script without single quotes in the namespace, and returns the words of its output.
+    fn words(&self, script: &str) -> String {
+        let pid = self.process.id();
+        words(
+            self.cluster,
+            &format!("nsenter -m -t {pid} bash -ec 'cd $0; {script}' $PWD"),
+        )
+    }
+}
+
+impl Drop for MountNamespace<'_> {
+    fn drop(&mut self) {
+        drop(self.process.kill());
+        drop(self.process.wait());
+    }
+}
+
+/// Only layers with absolute paths in the mount of the source were found. The other files vanished from the overlay.
+#[test]
+fn layers_stay_however_their_overlay_names_them() {
+    let Some(cluster) = cluster_with(&["mergerfs"]) else {
+        return;
+    };
+    let sh = |script: &str| words(&cluster, script);
+    sh("mkdir old merged alias pool; mergerfs $PWD/old pool");
+    for (number, mount) in [
+        "cd $d; overlay l/short top/diff top/work",
+        "overlay $d/l/short $d/top/diff $d/top/work",
+        "cd $d/image; overlay . ../top/diff ../top/work",
+        "cd $d/top/diff; overlay ../../image . ../work",
+        "cd $d; overlay image $d/top/diff $d/top/work",
+        "mount --bind $d alias; overlay $PWD/alias/{l/short,top/diff,top/work}",
+        "mount --bind $d alias; overlay $PWD/alias/{l/short,top/diff,top/work}; umount alias",
+        "mv $d/{image,former}; overlay $d/{former,top/diff,top/work}; mv $d/{former,image}",
+        "overlay $PWD/pool/docker/image $d/top/{diff,work}",
+    ]
+    .into_iter()
+    .enumerate()
+    {
+        sh("mkdir -p old/{work,docker/{l,image/etc,top/{diff,work}}}; echo idle > old/work/idle; cd old/docker
+            ln -s ../image l/short; echo low | tee image/{deleted,etc/low}");
+        let container = MountNamespace::start(
+            &cluster,
+            &format!(
+                "d=$PWD/old/docker m=$PWD/merged
+             overlay() {{ mount -t overlay -o lowerdir=$1,upperdir=$2,workdir=$3 overlay $m; }}
+             ({mount}); echo up > merged/etc/up; rm merged/deleted; touch -d @1000 merged"
+            ),
+        );
+        let line = format!("move ~/old ~/mnt/{number}");
+        // The first run must not take the symlink by which the second run finds a layer.
+        for _ in 0..2 {
+            let said = cluster.run(&line).code_is(1).stderr;
+            assert_eq!(
+                sh("ls old; cd old/docker; ls image/etc; ls top/diff; ls top/work"),
+                "docker low deleted etc work",
+                "{mount}: {said}"
+            );
+        }
+        assert_eq!(
+            container.words("echo saved >> merged/etc/low; cat merged/etc/*"),
+            "low saved up"
+        );
+        drop(container);
+        cluster.run(&line).ok();
+        assert_eq!(sh("ls -A old"), "");
+    }
+}
+
+/// Mounts were listed when the command began, but a move takes days. What a container saved later was lost.
+#[test]
+fn what_is_mounted_or_opened_during_a_move_stays() {
+    let Some(cluster) = cluster_with(&["mergerfs"]) else {
+        return;
+    };
+    let sh = |script| words(&cluster, script);
+    sh("mkdir -p old/{low/empty,up,scratch,bound,covered} merged inside pool; touch db pooled; mergerfs $PWD/old pool
+        echo draft | tee old/{db,pooled,read,low/a,up/b}; ln old/{db,twin}; head -c 16M /dev/urandom > old/z");
+    cluster.run("limit ~/mnt --upload-limit 100kB").ok();
+    std::thread::scope(|threads| {
+        let mover = threads.spawn(|| cluster.run("move ~/old ~/mnt"));
+        wait_for("the copies", || {
+            holds(
+                cluster.mount().join("twin").exists(),
+                "the last one is missing",
+            )
+        });
+        let container = MountNamespace::start(&cluster,
+            "mount --bind old/db db; mount --bind pool/pooled pooled; mount --bind old/bound inside
+             mount -t tmpfs other old/covered
+             cd old; mount -t overlay -o lowerdir=low,upperdir=up,workdir=scratch overlay ../merged");
+        let _reader = File::open(cluster.base().join("old/read")).unwrap();
+        cluster.run("limit ~/mnt --upload-limit off").ok();
+        mover.join().unwrap().code_is(1).fails_naming(&[
+            "db stays: it is mounted",
+            "twin stays: it is a hard link",
+            "pooled stays: it is mounted",
+            "bound stays: it is mounted",
+            "covered stays: it is mounted",
+            "read stays: a program",
+            "low/a stays: it belongs to a mounted overlay",
+            "low/empty stays: it belongs to a mounted overlay",
+        ]);
+        container.words("echo saved | tee db pooled old/read merged/b inside/new");
+    });
+    cluster.run("move ~/old ~/mnt").ok();
+    assert_eq!(
+        sh("ls -A old; cat mnt/{twin,pooled,read,up/b,bound/new,low/a}; stat -c %h mnt/db"),
+        "saved saved saved saved saved draft 2"
+    );
+}
+
+/// The mount points of unplugged disks were removed, and so were the directories in which programs worked.
+#[test]
+fn empty_directories_that_are_needed_stay() {
+    let Some(cluster) = cluster_with(&["mergerfs"]) else {
+        return;
+    };
+    let sh = |script| words(&cluster, script);
+    sh("mkdir -p busy/{direct,pooled,idle} pool; touch busy/direct/file; mergerfs $PWD/busy pool");
+    let programs =
+        ["cd busy/direct", "cd pool/pooled"].map(|script| MountNamespace::start(&cluster, script));
+    cluster
+        .run("move ~/busy ~/mnt/busy")
+        .code_is(1)
+        .fails_naming(&["direct stays: it is the working directory", "2 paths"]);
+    assert_eq!(sh("find busy | sort"), "busy busy/direct busy/pooled");
+    drop(programs);
+    cluster.run("move ~/busy ~/mnt/busy").ok();
+
+    sh(
+        r#"mkdir -p old/{'my disk',unit,mirror,ssd,unused} etc/{default,systemd/system}; ln -s ssd/absent old/link
+        printf '%s\n' "LABEL=a $PWD/old/my\040disk ext4 nofail" " #LABEL=b $PWD/old/unused ext4" > etc/fstab
+        printf '%s\n' [Mount] Where=$PWD/old/unit > etc/systemd/system/usb.mount
+        echo "TARGET='$PWD/old/mirror/qsfs'" > etc/default/qsfs-mirror-photos
+        sed -i "1i tails = '$PWD/old/link/tails'" $(find dev -name agent.toml -print -quit)"#,
+    );
+    let machine = MountNamespace::start(&cluster, "mount --bind etc /etc");
+    machine.words(&format!("{PROGRAM} move old mnt/old"));
+    assert_eq!(sh("ls old"), "link mirror my disk ssd unit");
+}
