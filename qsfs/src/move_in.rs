@@ -85,7 +85,7 @@ fn move_tree(arguments: &MoveArguments) -> anyhow::Result<()> {
     let own_data = OwnData::new(&report.state_dir);
     let trees = pool::branches(&source, &root)?
         .into_iter()
-        .map(|branch| SourceTree::open(branch, &own_data, arguments.assume_idle))
+        .map(|branch| SourceTree::open(branch, &source, &own_data, arguments.assume_idle))
         .collect::<anyhow::Result<Vec<_>>>()?;
     parents::create(&source, &root)?;
     let destination = Destination::new(&source, root, &mount.root, report.shared.is_some())?;

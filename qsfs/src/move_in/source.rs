@@ -20,6 +20,8 @@ const LOCAL_TYPES: [&str; 7] = [
 /// A directory with originals, which is locked against a second move.
 pub(super) struct SourceTree {
     pub(super) root: PathBuf,
+    /// The directory of the pool, if `root` is one of its branches.
+    pooled: Option<PathBuf>,
     device: Device,
     pub(super) users: FileUsers,
     /// Whether its filesystem may show the files of another one, which could be the volume.
@@ -31,6 +33,7 @@ pub(super) struct SourceTree {
 impl SourceTree {
     pub(super) fn open(
         root: PathBuf,
+        source: &Path,
         own_data: &OwnData,
         assume_idle: bool,
     ) -> anyhow::Result<Self> {
@@ -48,7 +51,8 @@ impl SourceTree {
         );
         let mut paths = mount.other_paths_of(&root);
         paths.push(root.clone());
-        for path in &paths {
+        let pooled = (source != root).then(|| source.to_owned());
+        for path in paths.iter().chain(&pooled) {
             if let Some(needed) = path.ancestors().find(|dir| own_data.has_directory(dir)) {
                 bail!(
                     "{} holds data of QSFS itself, which must stay where it is",
@@ -85,10 +89,20 @@ impl SourceTree {
             device: Device::of(&root)?,
             root,
             users,
+            pooled,
             is_view,
             mount,
             _lock: lock,
         })
+    }
+
+    /// Returns the path at which the pool shows a path of this branch.
+    pub(super) fn in_pool(&self, path: &Path) -> Option<PathBuf> {
+        Some(
+            self.pooled
+                .as_ref()?
+                .join(path.strip_prefix(&self.root).ok()?),
+        )
     }
 
     /// Whether a directory belongs to this tree, and is not a mount or a subvolume below it.

@@ -102,7 +102,7 @@ impl<'a> Walk<'a> {
             Some(
                 "it is another filesystem or a bind mount, which you can move with a command of its own",
             )
-        } else if self.own_data.has_directory(path) {
+        } else if self.has_own_data(path) {
             Some("it holds data of QSFS itself")
         } else if found.is_symlink() && self.own_data.is_behind(path) {
             Some("it leads to data of QSFS itself")
@@ -110,6 +110,15 @@ impl<'a> Walk<'a> {
             (found.is_dir() && path == self.tree.root.join("lost+found"))
                 .then_some("it belongs to the filesystem")
         })
+    }
+
+    /// A pool may have spread the names by which a directory of QSFS is recognised over its branches.
+    fn has_own_data(&self, dir: &Path) -> bool {
+        self.own_data.has_directory(dir)
+            || self
+                .tree
+                .in_pool(dir)
+                .is_some_and(|pooled| self.own_data.has_directory(&pooled))
     }
 
     fn directory(&mut self, name: MovedName, original: &Metadata) -> anyhow::Result<()> {

@@ -87,6 +87,16 @@ fn a_pool_that_includes_the_volume_loses_no_file() {
         sh("find {a,b}/all -mindepth 1; ls -A mnt/all"),
         "link one open other sub twin"
     );
+
+    // Neither branch alone looks like a backend.
+    sh(
+        "mkdir -p a/more/backend b/more/backend/pieces; touch a/more/backend/qsfs-label b/more/backend/pieces/1",
+    );
+    cluster.run("move ~/pool/more ~/mnt/more").ok();
+    cluster
+        .run("move ~/pool/more/backend/pieces ~/mnt/more")
+        .fails_naming(&["data of QSFS itself"]);
+    assert_eq!(sh("ls -A mnt/more; ls b/more/backend/pieces"), "1");
 }
 
 /// A file that both paths led to was compared with itself, and removed.
