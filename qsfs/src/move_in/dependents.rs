@@ -48,8 +48,8 @@ impl Dependents {
             .flat_map(inodes)
             .collect();
         let entered = mount_users::processes()
-            .flat_map(|process| ["cwd/.", "root/."].map(|link| process.join(link)))
-            .flat_map(inodes)
+            .flat_map(|process| ["cwd", "root"].map(|link| process.join(link)))
+            .flat_map(|link| pools.inodes_of_directory(&link))
             .collect();
         let configured = configured
             .iter()

@@ -80,9 +80,9 @@ impl LayerSearch {
         let links = stamp::way_to(layer)
             .into_iter()
             .filter(|step| step.read_link().is_ok());
-        let paths = links.chain([layer.join(".")]);
         self.found
-            .extend(paths.flat_map(|path| pools.inodes_at(&path)));
+            .extend(links.flat_map(|link| pools.inodes_at(&link)));
+        self.found.extend(pools.inodes_of_directory(layer));
     }
 
     fn try_base(&mut self, base: &Path, group: &[PathBuf], pools: &MountedPools) -> bool {

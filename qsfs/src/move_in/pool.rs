@@ -45,13 +45,26 @@ impl MountedPools {
         self.0.iter().map(|(mount, _)| *mount)
     }
 
+    fn has(&self, inode: LocalInode) -> bool {
+        self.0.iter().any(|(_, device)| *device == inode.device)
+    }
+
+    /// Like [`Self::inodes_at`], for the directory that a path or a symlink leads to.
+    pub(super) fn inodes_of_directory(&self, dir: &Path) -> Vec<LocalInode> {
+        match LocalInode::of(dir) {
+            // Only pools are entered, because even the lookup of `.` waits for a filesystem that hangs.
+            Ok(shown) if self.has(shown) => self.inodes_at(&dir.join(".")),
+            found => Vec::from_iter(found),
+        }
+    }
+
     /// Returns the file or symlink at a path. In a pool, the files of that name on all branches follow.
     pub(super) fn inodes_at(&self, path: &Path) -> Vec<LocalInode> {
         let Ok(shown) = LocalInode::of_entry(path) else {
             return Vec::new();
         };
         let mut inodes = vec![shown];
-        if self.0.iter().any(|(_, device)| *device == shown.device)
+        if self.has(shown)
             && let Ok(Some(paths)) = attributes::xattr(path, ALL_PATHS)
         {
             let paths = paths.split(|byte| *byte == 0).map(OsStr::from_bytes);
