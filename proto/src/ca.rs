@@ -7,8 +7,8 @@ use crate::api::{Role, Secret};
 use crate::authority::REPLACEMENT_UNIT;
 use crate::clock;
 use crate::identity::{
-    Identity, IdentityError, IdentityPem, KeyRequest, PEM_BYTES_MAX, PeerIdentity, Validity,
-    certificate_from_pem,
+    Identity, IdentityError, IdentityPem, KeyRequest, NOMINAL_START_OID, NOMINAL_START_PREFIX,
+    PEM_BYTES_MAX, PeerIdentity, Validity, certificate_from_pem,
 };
 use crate::internal::{AuthorityFacts, Signatures};
 use crate::signatures::{AuthorityKey, SubjectKey};
@@ -187,11 +187,33 @@ impl CertificateAuthority {
         }
         let now_ms = crate::internal::ClusterClock::of(self.cluster).now_ms();
         let life_ms = clock::millis(life).min(self.expires_ms.saturating_sub(now_ms));
-        set_validity(&mut params, Validity::for_life(now_ms, life_ms));
+        let nominal = Validity::for_life(now_ms, life_ms);
+        let begins_ms = self.earliest_start_ms(now_ms, life).min(nominal.begins_ms);
+        set_validity(
+            &mut params,
+            Validity {
+                begins_ms,
+                ..nominal
+            },
+        );
+        params.distinguished_name.push(
+            DnType::CustomDnType(NOMINAL_START_OID.to_vec()),
+            format!("{NOMINAL_START_PREFIX}{}", nominal.begins_ms / 1_000),
+        );
         let key =
             AuthorityKey::load(&self.certificate, &self.key_pem.0)?.ok_or(CaError::KeyMismatch)?;
         let issuer = Issuer::from_ca_cert_der(&self.certificate, key)?;
         Ok(params.signed_by(&subject_key, &issuer)?.pem())
+    }
+
+    /// Returns from when peers accept a certificate that is signed now.
+    ///
+    /// Our clock may be ahead. A holder can renew only while that clock takes its former certificate for valid, so the
+    /// error is less than one lifetime. An even earlier start would make releases up to 0.9.0 renew without end,
+    /// because they derive the lifetime from the two dates.
+    fn earliest_start_ms(&self, now_ms: u64, life: Duration) -> u64 {
+        let own_ms = self.facts.created_ms.saturating_sub(Validity::BACKDATED_MS);
+        now_ms.saturating_sub(clock::millis(life)).max(own_ms)
     }
 
     /// Creates a key and its certificate, where the CA is at hand (bootstrap, tests).

@@ -287,7 +287,12 @@ impl From<UnknownRole> for IdentityError {
     }
 }
 
-/// Period in which a certificate is valid. Times are in ms since the epoch.
+/// The attribute `description` of a subject. It holds [`Validity::begins_ms`] in seconds, after the prefix.
+pub(crate) const NOMINAL_START_OID: [u64; 4] = [2, 5, 4, 13];
+pub(crate) const NOMINAL_START_PREFIX: &str = "from ";
+
+/// Period for which a certificate was issued. Times are in ms since the epoch. Peers may accept it from an earlier
+/// time on, in case the clock of the CA was ahead.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Validity {
     /// Start of the validity. The CA backdates it by [`Self::BACKDATED_MS`], or by the lifetime if that is shorter.
@@ -323,8 +328,13 @@ impl Validity {
             .map_err(|error| IdentityError::malformed("certificate", error))?;
         let ms = |seconds: i64| u64::try_from(seconds).unwrap_or(0).saturating_mul(1_000);
         let validity = parsed.validity();
+        let nominal_s = parsed.subject().iter_attributes().find_map(|attribute| {
+            let is_start = attribute.attr_type().iter()?.eq(NOMINAL_START_OID);
+            let text = attribute.as_str().ok().filter(|_| is_start)?;
+            text.strip_prefix(NOMINAL_START_PREFIX)?.parse::<i64>().ok()
+        });
         Ok(Self {
-            begins_ms: ms(validity.not_before.timestamp()),
+            begins_ms: ms(nominal_s.unwrap_or(validity.not_before.timestamp())),
             ends_ms: ms(validity.not_after.timestamp()),
         })
     }
@@ -439,7 +449,7 @@ impl Identity {
         crate::internal::ClusterClock::of(self.cluster())
     }
 
-    /// Whether a metadata node has signed this certificate for itself while its clock was ahead. The others refuse it.
+    /// Whether a metadata node has signed this certificate for itself while its clock was ahead. Others may refuse it.
     pub(crate) fn was_signed_ahead(&self) -> bool {
         let has_not_begun = |validity: Validity| validity.begins_ms > self.clock().now_ms();
         self.role() == Role::Metad && self.validity().is_ok_and(has_not_begun)

@@ -325,3 +325,29 @@ fn a_handshake_with_ml_dsa_needs_no_further_flight() {
         assert_eq!(flights.len(), 3);
     }
 }
+
+/// A sole voter renewed all certificates while its clock was 500 days ahead. They were refused once it was right again.
+#[tokio::test]
+async fn a_certificate_is_accepted_from_one_lifetime_before_its_signing_until_its_end() {
+    const DAY_MS: i64 = 86_400_000;
+    let ca = ca();
+    let node = ca.issue(Role::Metad, "1").unwrap();
+    for (ahead_days, is_accepted) in [
+        (-733, false),
+        (-731, true),
+        (500, true),
+        (731, true),
+        (733, false),
+    ] {
+        let signed_ms = crate::clock::now_ms().saturating_add_signed(ahead_days * DAY_MS);
+        node.clock().note(signed_ms);
+        let agent = ca.issue(Role::Agent, "loc1/n1").unwrap();
+        assert_eq!(
+            agent.validity().unwrap().life_ms(),
+            crate::clock::millis(LEAF_VALIDITY)
+        );
+        let server = server_config(&node, ClientAuth::Required).unwrap();
+        let (seen, _) = shake(server, client_config(&agent).unwrap(), METAD_SERVER_NAME).await;
+        assert_eq!(seen.is_ok(), is_accepted, "{ahead_days}");
+    }
+}
