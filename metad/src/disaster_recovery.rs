@@ -34,6 +34,7 @@ use qsfs_proto::client::{MetadClient, Timing};
 use qsfs_proto::clock;
 use qsfs_proto::context::Context;
 use qsfs_proto::identity::Identity;
+use qsfs_proto::internal::IN_MEMORY_LIFE;
 use qsfs_proto::token::JoinToken;
 use qsfs_zstor::id::{ClientId, MetadId};
 use qsfs_zstor::random::{os_random, os_rng};
@@ -49,8 +50,6 @@ const ADMIN_NAME: &str = "admin";
 const DEADLINE: Duration = Duration::from_secs(60);
 /// Longest wait for an answer of the other metads.
 const ASK_DEADLINE: Duration = Duration::from_secs(3);
-/// Lifetime of the admin certificate with which the other metads are queried.
-const ASKER_LIFE: Duration = Duration::from_secs(600);
 
 fn failed(error: impl std::fmt::Display) -> NodeError {
     NodeError::Raft(error.to_string())
@@ -403,7 +402,7 @@ impl LiveMetads {
         others: BTreeSet<String>,
     ) -> Result<Self, NodeError> {
         // Every metad has the key of the certificate authority, so it may issue an admin certificate to itself.
-        let admin = authority.issue_for(Role::Admin, ADMIN_NAME, ASKER_LIFE)?;
+        let admin = authority.issue_for(Role::Admin, ADMIN_NAME, IN_MEMORY_LIFE)?;
         let timing = Timing {
             read: ASK_DEADLINE,
             ..Timing::default()

@@ -16,6 +16,7 @@ use qsfs_disk::atomic_file::{self, FileMode};
 use qsfs_disk::media::DiskMedia;
 use qsfs_proto::api::{Backend, Head, Intent, Role, Secret, Volume};
 use qsfs_proto::ca::CertificateAuthority;
+use qsfs_proto::internal::IN_MEMORY_LIFE;
 use qsfs_shards::{ShardClients, ShardsError};
 use qsfs_zdb::server::FORMER_LABEL_PREFIX;
 use qsfs_zstor::codec::MessagePlace;
@@ -26,7 +27,6 @@ use qsfs_zstor::record::EncodingRecord;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::path::Path;
-use std::time::Duration;
 
 /// The first bytes of an encrypted label. The digit is the version of the format.
 const MAGIC: &[u8] = b"QSFSLAB1";
@@ -37,8 +37,6 @@ const PLACE: MessagePlace = MessagePlace {
     series: 0,
     number: 0,
 };
-/// Lifetime of the admin certificate for the backends. It exists only in memory, and must outlast the longest recovery.
-const CERTIFICATE_LIFE: Duration = Duration::from_secs(30 * 24 * 3_600);
 /// The tables that a label contains. They are still needed after a recovery, and cannot be derived from the encoding
 /// records.
 const TABLES: [Table; 16] = [
@@ -262,7 +260,7 @@ impl ClusterLabel {
     pub fn clients(&self, backends: &[Backend]) -> Result<ShardClients, LabelError> {
         let admin = self
             .authority()?
-            .issue_for(Role::Admin, "backup", CERTIFICATE_LIFE)
+            .issue_for(Role::Admin, "backup", IN_MEMORY_LIFE)
             .map_err(other)?;
         ShardClients::new(backends, &admin).map_err(other)
     }

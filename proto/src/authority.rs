@@ -14,6 +14,10 @@ use tokio_rustls::TlsConnector;
 /// The organizational unit of an authority that has replaced another.
 pub(crate) const REPLACEMENT_UNIT: &str = "replacement";
 
+/// The lifetime of a certificate whose key never leaves a process that also has the key of the authority. A short one
+/// would protect nothing, and a peer with another clock would refuse it.
+pub const IN_MEMORY_LIFE: std::time::Duration = crate::ca::CA_VALIDITY;
+
 /// The public facts of a certificate authority.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct AuthorityFacts {

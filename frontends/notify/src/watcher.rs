@@ -12,6 +12,7 @@ use qsfs_proto::client::MetadClient;
 use qsfs_proto::clock::{millis, now_ms};
 use qsfs_proto::context::Context;
 use qsfs_proto::identity::{KeyRequest, METAD_CLIENT_NAME, write_private};
+use qsfs_proto::internal::IN_MEMORY_LIFE;
 use qsfs_proto::process;
 use qsfs_proto::status::{Finding, FindingKind, StatusVerdict};
 use std::path::{Path, PathBuf};
@@ -25,8 +26,6 @@ const LOOK_INTERVAL_MIN: Duration = Duration::from_millis(250);
 const LOOK_INTERVAL_MAX: Duration = Duration::from_secs(10);
 /// Maximum number of notices after a look or a pause. Chat services take about one per second.
 const NOTICES_PER_ROUND_MAX: usize = 10;
-/// Lifetime of the certificate with which the cluster is read. It allows for clocks that differ.
-const READER_LIFE: Duration = Duration::from_secs(24 * 3_600);
 /// Age at which the connection gets a new certificate.
 const RECONNECT_AFTER: Duration = Duration::from_secs(3_600);
 
@@ -144,7 +143,7 @@ impl Watcher {
             request.csr_pem(),
             who,
             Some(METAD_CLIENT_NAME),
-            READER_LIFE,
+            IN_MEMORY_LIFE,
         )?;
         let identity = request.finish(certificate, self.authority.ca_pem().to_owned())?;
         let endpoints = [

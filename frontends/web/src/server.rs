@@ -18,6 +18,7 @@ use qsfs_proto::ca::CertificateAuthority;
 use qsfs_proto::clock::now_ms;
 use qsfs_proto::context::Context;
 use qsfs_proto::identity::{KeyRequest, METAD_CLIENT_NAME, write_private};
+use qsfs_proto::internal::IN_MEMORY_LIFE;
 use qsfs_proto::status::Status;
 use qsfs_proto::ticket::{Ticket, TicketUse};
 use qsfs_proto::tls;
@@ -27,7 +28,6 @@ use rustls::server::WebPkiClientVerifier;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
 use tokio::net::TcpStream;
 use tokio_rustls::TlsAcceptor;
 
@@ -36,8 +36,6 @@ const DEFAULT_PORT: u16 = 7480;
 const CERTIFICATE_FILE: &str = "web.pem";
 const COOKIE: &str = "__Host-qsfs=";
 const HTML: &str = "text/html; charset=utf-8";
-/// Lifetime of the certificate with which one status is read. It allows for clocks that differ.
-const READER_LIFE: Duration = Duration::from_secs(3_600);
 
 struct WebSite {
     data: PathBuf,
@@ -134,7 +132,7 @@ impl WebSite {
         let request = KeyRequest::with(self.authority.facts().signatures)?;
         let certificate =
             self.authority
-                .sign_named(request.csr_pem(), who, Some(name), READER_LIFE)?;
+                .sign_named(request.csr_pem(), who, Some(name), IN_MEMORY_LIFE)?;
         let identity = request.finish(certificate, self.authority.ca_pem().to_owned())?;
         let endpoints = [
             vec![DataDir::read(&self.data)?.0.advertise],

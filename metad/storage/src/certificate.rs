@@ -7,12 +7,11 @@ use qsfs_proto::api::Role;
 use qsfs_proto::ca::CertificateAuthority;
 use qsfs_proto::client::{MetadClient, Timing};
 use qsfs_proto::identity::Identity;
+use qsfs_proto::internal::IN_MEMORY_LIFE;
 use qsfs_zstor::id::ClientId;
 use qsfs_zstor::random::os_random;
 use std::time::Duration;
 
-/// Lifetime of the admin certificate used to query the cluster.
-const ADMIN_LIFE: Duration = Duration::from_secs(3_600);
 /// Longest wait for an answer of the cluster.
 const ANSWER: Duration = Duration::from_secs(5);
 
@@ -43,7 +42,7 @@ pub fn renew_certificate_for(
 /// answers.
 pub async fn configured_life(data: &std::path::Path) -> Result<Option<Duration>, NodeError> {
     let (node, _, authority) = DataDir::read(data)?;
-    let admin = authority.issue_for(Role::Admin, &format!("metad-{}", node.id), ADMIN_LIFE)?;
+    let admin = authority.issue_for(Role::Admin, &format!("metad-{}", node.id), IN_MEMORY_LIFE)?;
     let mut endpoints = vec![node.advertise];
     endpoints.extend(DataDir::peers_of(data)?);
     let timing = Timing {

@@ -18,6 +18,7 @@ use qsfs_proto::backoff::Backoff;
 use qsfs_proto::ca::CertificateAuthority;
 use qsfs_proto::client::{MetadClient, Timing};
 use qsfs_proto::identity::Identity;
+use qsfs_proto::internal::IN_MEMORY_LIFE;
 use qsfs_proto::join::Joiner;
 use qsfs_proto::token::JoinToken;
 use qsfs_zstor::id::{ClientId, MetadId};
@@ -30,9 +31,6 @@ const RETRY_PAUSES: Backoff = Backoff::new(Duration::from_millis(500), Duration:
 
 /// Timeout of each request of an attempt.
 const REQUEST: Duration = Duration::from_secs(12);
-
-/// Lifetime of the admin certificate that the node issues to itself in order to rejoin.
-const ADMIN_LIFE: Duration = Duration::from_secs(3_600);
 
 /// Lifetime of the join token that the node creates for itself.
 const TOKEN_TTL_MS: u64 = 10 * 60_000;
@@ -97,7 +95,7 @@ async fn try_rejoin(
     peers: &[String],
 ) -> Result<(MetadId, Identity), NodeError> {
     // Every metad has the key of the certificate authority, so it may issue an admin certificate to itself.
-    let admin = authority.issue_for(Role::Admin, &format!("metad-{}", node.id), ADMIN_LIFE)?;
+    let admin = authority.issue_for(Role::Admin, &format!("metad-{}", node.id), IN_MEMORY_LIFE)?;
     let timing = Timing {
         read: REQUEST,
         mutation: REQUEST,

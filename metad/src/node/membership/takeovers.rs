@@ -15,6 +15,7 @@ use crate::state::kv::KvError;
 use qsfs_proto::api::Role;
 use qsfs_proto::ca::CertificateAuthority;
 use qsfs_proto::client::{MetadClient, Timing};
+use qsfs_proto::internal::IN_MEMORY_LIFE;
 use qsfs_proto::ticks::next_tick;
 use qsfs_zstor::id::ClientId;
 use qsfs_zstor::random::os_random;
@@ -30,8 +31,6 @@ const ASK_DEADLINE: Duration = Duration::from_secs(5);
 const ASK_PAUSE: Duration = Duration::from_secs(2);
 /// A node that does not lead asks when it has not heard its leader for this long.
 const LEADER_SILENCE: Duration = Duration::from_secs(5);
-/// Lifetime of the admin certificate with which a node asks.
-const ASKER_LIFE: Duration = Duration::from_secs(600);
 
 /// Whether the node in this directory has stood down, and joins again at its next start.
 pub fn has_stood_down(data: &Path) -> bool {
@@ -96,7 +95,7 @@ impl TakeoverWatch<'_> {
         let subject = format!("metad-{}", self.node.id);
         let admin = self
             .authority
-            .issue_for(Role::Admin, &subject, ASKER_LIFE)
+            .issue_for(Role::Admin, &subject, IN_MEMORY_LIFE)
             .ok()?;
         let timing = Timing {
             read: ASK_DEADLINE,

@@ -18,6 +18,7 @@ use qsfs_link::Class;
 use qsfs_proto::api::{Intent, Mutation, RESTORED_GRACE_MS, Role, ShardReport, Verdict};
 use qsfs_proto::backoff::Backoff;
 use qsfs_proto::ca::CertificateAuthority;
+use qsfs_proto::internal::IN_MEMORY_LIFE;
 use qsfs_proto::ticks::next_tick;
 use qsfs_shards::ShardClients;
 use qsfs_shards::scan::{locate, stripe_of};
@@ -34,8 +35,6 @@ use std::time::Duration;
 const LOOK_EVERY: Duration = Duration::from_secs(2);
 /// Pauses after the search of a backend has failed.
 const RETRY_PAUSES: Backoff = Backoff::new(Duration::from_secs(10), Duration::from_secs(120));
-/// The life of the certificate for the search of one backend.
-const CERTIFICATE_LIFE: Duration = Duration::from_secs(7 * 24 * 3_600);
 
 type SearchFailure = Box<dyn std::error::Error + Send + Sync>;
 
@@ -115,7 +114,7 @@ impl ShardSearch {
         backends.retain(|backend| backend.intent != Intent::Retire);
         let admin = self
             .authority
-            .issue_for(Role::Admin, "search", CERTIFICATE_LIFE)?;
+            .issue_for(Role::Admin, "search", IN_MEMORY_LIFE)?;
         let search = BackendSearch {
             consensus: &self.consensus,
             memory: &self.memory,
