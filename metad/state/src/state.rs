@@ -363,6 +363,10 @@ fn run<K: Kv>(
             audit::append(state, event, now_ms)?;
             Ok(Reply::Applied(Applied::Done))
         }
+        Command::ExpireAuditEvents(reached_ms) => {
+            audit::expire(state, now_ms.min(*reached_ms), row::PAGE_ROWS)?;
+            Ok(Reply::Applied(Applied::Done))
+        }
         Command::AdvanceRetention(volume, agreed_ms) => {
             retention::advance(state, *volume, now_ms, *agreed_ms)?;
             Ok(Reply::Applied(Applied::Done))

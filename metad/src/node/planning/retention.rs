@@ -1,6 +1,7 @@
 //! The leader's clock for retention: it proposes the steps that have become due, and the state decides what they do.
 
 use crate::node::consensus::Consensus;
+use crate::state::audit;
 use crate::state::command::Command;
 use crate::state::kv::KvError;
 use qsfs_proto::ticks::next_idle_tick;
@@ -22,6 +23,10 @@ fn due_commands(consensus: &Consensus) -> Result<Vec<Command>, KvError> {
             let agreed_ms = time.reached_ms(state.longest_retention_ms()?).min(now_ms);
             commands
                 .extend((first_ms <= agreed_ms).then_some(Command::ApplyDelayedGraces(agreed_ms)));
+        }
+        let reached_ms = time.reached_ms(audit::KEPT_MS).min(now_ms);
+        if state.is_audit_expiry_due(reached_ms)? {
+            commands.push(Command::ExpireAuditEvents(reached_ms));
         }
         Ok(commands)
     })

@@ -18,6 +18,9 @@ pub const EVENTS_PER_HOUR_MAX: u32 = 500;
 
 const HOUR_MS: u64 = 3_600_000;
 
+/// Expired events wait for this long, so that an idle cluster removes them at most once a day.
+const EXPIRY_SLACK_MS: u64 = 24 * HOUR_MS;
+
 /// Longer texts of an event are truncated.
 const TEXT_BYTES_MAX: usize = 512;
 
@@ -40,6 +43,29 @@ fn truncated(text: &str) -> String {
     text[..text.floor_char_boundary(TEXT_BYTES_MAX)].to_owned()
 }
 
+/// Whether events expire by a command. A push log, which every volume gets, proves that all members know that command.
+fn leader_expires<K: Kv>(state: &State<K>) -> Result<bool, KvError> {
+    state.has_push_logs()
+}
+
+fn has_expired(event: &AuditEvent, reached_ms: u64) -> bool {
+    event.time_ms.saturating_add(KEPT_MS) < reached_ms
+}
+
+/// Removes the expired events among the `max` oldest.
+pub(super) fn expire<K: Kv>(
+    state: &mut State<K>,
+    reached_ms: u64,
+    max: usize,
+) -> Result<(), KvError> {
+    for oldest in state.audit_events(0, max)? {
+        if has_expired(&oldest, reached_ms) {
+            state.delete(key(oldest.number));
+        }
+    }
+    Ok(())
+}
+
 pub(super) fn append<K: Kv>(
     state: &mut State<K>,
     event: &AuditEvent,
@@ -58,10 +84,9 @@ pub(super) fn append<K: Kv>(
         }
         return Ok(());
     }
-    for oldest in state.audit_events(0, REMOVED_MAX)? {
-        if oldest.time_ms.saturating_add(KEPT_MS) < now_ms {
-            state.delete(key(oldest.number));
-        }
+    // Older versions expire events here, by one clock, and all members must have the same rows.
+    if !leader_expires(state)? {
+        expire(state, now_ms, REMOVED_MAX)?;
     }
     counters.last_number += 1;
     *count += 1;
@@ -104,6 +129,14 @@ impl<K: Kv> State<K> {
         let until = prefix_end(&Key::of(Table::Audit).done());
         let page = self.range(&key(after.saturating_add(1)), &until, max)?;
         page.iter().map(|(key, value)| decode(key, value)).collect()
+    }
+
+    /// Whether the leader should remove the events that have expired by this time.
+    #[doc(hidden)]
+    pub fn is_audit_expiry_due(&self, reached_ms: u64) -> Result<bool, KvError> {
+        let due_ms = reached_ms.saturating_sub(EXPIRY_SLACK_MS);
+        let oldest = self.audit_events(0, 1)?.pop();
+        Ok(oldest.is_some_and(|oldest| has_expired(&oldest, due_ms)) && leader_expires(self)?)
     }
 
     /// The number of the last event before `time_ms`. The events after it are those from that time on.

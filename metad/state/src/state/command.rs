@@ -32,7 +32,7 @@ pub use crate::compat::command::*;
 /// Level 13: a cluster can have a main location.
 /// Level 14: copiers report on mirrors.
 /// Level 15: volumes have push logs, and a takeover can fall back to an earlier state.
-/// A sole voter can undo a jump of its clock.
+/// A sole voter can undo a jump of its clock, and the leader decides when audit events expire.
 pub const FEATURE_LEVEL: u32 = 15;
 
 /// A command with its time and its request, as proposed to the log.
@@ -127,6 +127,9 @@ pub enum Command {
     /// if this time is the wrong one, because the next jump ahead has no witness and ages nothing.
     #[doc(hidden)]
     UndoTimeJump(u64),
+    /// Removes a page of the audit events that have expired by this time, for which the leader has a witness.
+    #[doc(hidden)]
+    ExpireAuditEvents(u64),
 }
 
 impl Command {
@@ -139,7 +142,7 @@ impl Command {
             ) if records.iter().any(crate::placement::is_on_last_backend) => 7,
             Self::Mutation(Mutation::ControlRepairs(RepairChange::SetAbsence { .. })) => 9,
             Self::SetTimeBack(_) => 10,
-            Self::UndoTimeJump(_) => 15,
+            Self::UndoTimeJump(_) | Self::ExpireAuditEvents(_) => 15,
             Self::Mutation(Mutation::ClaimBackend(_)) => 12,
             Self::Mutation(Mutation::SetMainLocation { .. }) => 13,
             Self::Mutation(Mutation::ReportMirror { .. }) => 14,

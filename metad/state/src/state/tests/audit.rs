@@ -76,3 +76,34 @@ fn a_flood_pushes_no_event_out_and_hides_no_other_kind() {
         .unwrap();
     assert_eq!(events(&cluster)[0].number, 2);
 }
+
+/// After a start with a clock that was 500 days ahead, each new event deleted four old ones.
+#[test]
+fn events_expire_by_the_witnessed_time_and_not_by_log_time() {
+    const DAY_MS: u64 = 86_400_000;
+    let mut cluster = MemoryCluster::new();
+    let begin_log = Command::UpdatePushLog {
+        volume: VOLUME,
+        keep_from: 0,
+        copies_deleted_on: None,
+    };
+    cluster.internal(begin_log).unwrap();
+    let end_ms = cluster.now_ms + KEPT_MS;
+    for jump_ms in [0, 500 * DAY_MS] {
+        cluster.now_ms += jump_ms;
+        cluster
+            .internal(Command::Audit(event("owner", AuditAction::Setting)))
+            .unwrap();
+    }
+    for (reached_ms, is_due, left) in [(end_ms, false, 2), (end_ms + 2 * DAY_MS, true, 1)] {
+        assert_eq!(
+            cluster.state().is_audit_expiry_due(reached_ms).unwrap(),
+            is_due
+        );
+        cluster
+            .internal(Command::ExpireAuditEvents(reached_ms))
+            .unwrap();
+        assert_eq!(events(&cluster).len(), left);
+        assert!(!cluster.state().is_audit_expiry_due(reached_ms).unwrap());
+    }
+}
