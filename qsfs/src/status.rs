@@ -95,7 +95,7 @@ pub(crate) async fn run(arguments: &StatusArguments, cluster: Option<&Path>) -> 
     }
 }
 
-/// Says that the clock of this machine is wrong, if it is. That is no finding, because the cluster is not affected.
+/// Says that the clock of this machine differs from the cluster's, if it does. The cluster has no finding for that.
 fn own_clock_line(own_ms: u64, cluster_ms: u64) -> Option<String> {
     let off_ms = own_ms.abs_diff(cluster_ms);
     let side = if own_ms < cluster_ms {
@@ -105,8 +105,8 @@ fn own_clock_line(own_ms: u64, cluster_ms: u64) -> Option<String> {
     };
     (off_ms > crate::doctor::CLOCK_DIFFERENCE_MAX_MS).then(|| {
         format!(
-            "the clock of this machine is {} {side} that of the cluster, so the ages shown are wrong; correct it with \
-             `timedatectl set-ntp true`",
+            "the clock of this machine is {} {side} that of the cluster, so the ages shown are wrong; check `date` \
+             here and on the metadata nodes, and correct the wrong clock with `timedatectl set-ntp true`",
             units::seconds(off_ms / 1_000)
         )
     })

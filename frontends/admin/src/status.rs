@@ -111,7 +111,8 @@ async fn probe_clocks(
 fn clock_finding(member: &Member, fault: ClockFault) -> Finding {
     let name = &member.name;
     let text = format!(
-        "the clock of metad {name} {fault}. Check `date` there, and correct it with `timedatectl set-ntp true`"
+        "the clock of metad {name} {fault}, if that of this machine is right. Check `date` on both, and correct \
+         the wrong clock with `timedatectl set-ntp true`"
     );
     Finding::new(FindingKind::MetadClock, name, StatusVerdict::Critical, text)
 }

@@ -420,6 +420,7 @@ fn assemble(
     domains.find(&mut found);
     found.extend(view.findings.iter().cloned());
     clocks::explain_silence(&view.clock_faults, members, &state.backends, &mut found);
+    clocks::advise(members, &mut found);
     recovery::find(&inputs, &view.stored_backup, &mut found);
     pauses::find(&state.controls, now_ms, &mut found);
     found.extend(full_in_s.and_then(forecast::find));

@@ -29,10 +29,6 @@ const PROBES_AT_ONCE: usize = 32;
 /// An older report of an agent does not count. Agents report every three seconds.
 const REPORT_AGE_MAX_MS: u64 = 10_000;
 
-/// What to do about a wrong clock.
-pub(super) const ADVICE: &str =
-    "Check `date` there, and correct it with `timedatectl set-ntp true`";
-
 /// What the probes have shown of the clocks of silent nodes, by their addresses.
 pub(crate) type ClockFaults = BTreeMap<String, ClockFault>;
 
@@ -107,7 +103,7 @@ pub(super) fn of_reporting_agents<'a>(
             .wrapping_sub(report.received_ms)
             .cast_signed();
         let error = clock_error(ahead_ms.saturating_add(leader_ahead_ms))?;
-        let text = format!("the clock of agent {} {error}. {ADVICE}", report.name);
+        let text = format!("the clock of agent {} {error}", report.name);
         Some(warning(FindingKind::AgentClock, &report.name, text))
     });
     found.collect()
@@ -149,20 +145,26 @@ pub(super) fn explain_silence(
             .peekable();
         there.peek().is_some() && there.all(|one| faults.contains_key(&one.address.endpoint))
     };
+    let has_majority = can_outvote_a_clock(members);
+    let (until, until_all) = match has_majority {
+        true => (
+            "its clock is corrected",
+            "the clocks of its agents are corrected",
+        ),
+        false => ("the clocks agree", "the clocks agree"),
+    };
     for finding in found.iter_mut() {
         let subject = &finding.subject;
         let is_cut_off = |role| cut_off.contains_key(&(role, subject.clone()));
         finding.text = match finding.kind() {
             Some(FindingKind::MetadDown) if is_cut_off("metad") => {
-                format!("metad {subject} takes no part until its clock is corrected")
+                format!("metad {subject} takes no part until {until}")
             }
             Some(FindingKind::NodeDown) if is_cut_off("agent") => {
-                format!("node {subject} counts as down until its clock is corrected")
+                format!("node {subject} counts as down until {until}")
             }
             Some(FindingKind::LocationDown) if is_all_cut_off(subject) => {
-                format!(
-                    "location {subject} counts as down until the clocks of its agents are corrected"
-                )
+                format!("location {subject} counts as down until {until_all}")
             }
             _ => continue,
         };
@@ -170,7 +172,36 @@ pub(super) fn explain_silence(
     for ((role, name), (kind, fault)) in cut_off {
         // The last report of the node may have shown its clock too.
         found.retain(|finding| !(finding.is(kind) && finding.subject == name));
-        let text = format!("the clock of {role} {name} {fault}. {ADVICE}");
+        let text = match has_majority {
+            true => format!("the clock of {role} {name} {fault}"),
+            false => format!(
+                "the clock of {role} {name} differs so much from the leader's that certificates are refused"
+            ),
+        };
         found.insert(0, warning(kind, &name, text));
+    }
+}
+
+fn can_outvote_a_clock(members: &[Member]) -> bool {
+    members.iter().filter(|member| member.voter).count() >= 3
+}
+
+/// Ends each finding about a clock with what to do. Only a majority can tell which of two clocks is wrong.
+pub(super) fn advise(members: &[Member], found: &mut [Finding]) {
+    let advice = if can_outvote_a_clock(members) {
+        "Check `date` there, and correct it".to_owned()
+    } else {
+        let voters = members.iter().filter(|member| member.voter);
+        let names: Vec<_> = voters.map(|voter| voter.name.as_str()).collect();
+        format!(
+            "The cluster has its time only from {}, so either side may be wrong. Check `date` on these machines, and \
+             correct the wrong clock",
+            names.join(" and ")
+        )
+    };
+    for finding in found {
+        if finding.is(FindingKind::MetadClock) || finding.is(FindingKind::AgentClock) {
+            finding.text = format!("{}. {advice} with `timedatectl set-ntp true`", finding.text);
+        }
     }
 }

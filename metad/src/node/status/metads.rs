@@ -1,7 +1,7 @@
-//! Findings about the metads themselves. Every text ends with what to do.
+//! Findings about the metads themselves. Every text ends with what to do; `clocks::advise` adds that for clocks.
 
+use super::certificates;
 use super::findings::StatusInputs;
-use super::{certificates, clocks};
 use crate::backup;
 use crate::node::membership::members::UNKNOWN_LOCATION;
 use crate::node::peers::node_info::NodeInfo;
@@ -219,11 +219,7 @@ fn check_clock(member: &Member, info: &NodeInfo, found: &mut Vec<Finding>) {
     let Some(error) = clock_error(info.clock_ahead_ms) else {
         return;
     };
-    let text = format!(
-        "the clock of metad {} {error}. {}",
-        member.name,
-        clocks::ADVICE
-    );
+    let text = format!("the clock of metad {} {error}", member.name,);
     found.push(Finding::new(
         FindingKind::MetadClock,
         &member.name,

@@ -116,8 +116,8 @@ findings! {
         section: Storage,
         meaning: "The clock of an agent differs from the cluster's by more than 30 seconds. If it is so wrong that the \
             agent refuses certificates, its backends count as down.",
-        advice: "Check `date` on that machine, and let NTP correct it (`timedatectl set-ntp true`). A running agent \
-            then returns by itself.",
+        advice: "Compare `date` on that machine and on the metadata nodes, and let NTP correct the wrong clock \
+            (`timedatectl set-ntp true`). A running agent then returns by itself.",
     }
     BackendUnsynced {
         name: "BACKEND_UNSYNCED",
