@@ -75,24 +75,21 @@ pub(super) fn date(own: Time, cluster_ms: u64) -> Time {
 /// Returns the scheduled snapshots that the rule does not keep, and whose time has really passed. Each jump of a clock
 /// begins new periods, which would otherwise push out the old ones.
 ///
-/// A snapshot that is dated after `cluster_ms` has no age. The newest [`UNDATED_MAX`] of these stay, so that a writer
-/// whose clock stays ahead does not collect snapshots without limit.
+/// A snapshot that is dated after `cluster_ms` has no age, and takes the place of no other. Only [`UNDATED_MAX`] of
+/// these stay beyond the rule, so that a writer whose clock stays ahead does not collect snapshots without limit.
 pub(super) fn expired<'a>(
     rule: &KeepRule,
     snapshots: &'a [SnapshotInfo],
     time: &WitnessedTime,
     cluster_ms: u64,
 ) -> Vec<&'a SnapshotInfo> {
-    let mut expired = surplus(rule, snapshots);
-    let is_undated = |snapshot: &&&SnapshotInfo| {
-        snapshot.created.seconds > (cluster_ms / 1_000).cast_signed() + TOLERANCE_SECONDS
-    };
-    let mut too_many = Vec::from_iter(
-        expired
-            .iter()
-            .filter(is_undated)
-            .map(|snapshot| snapshot.number),
-    );
+    let latest = (cluster_ms / 1_000).cast_signed() + TOLERANCE_SECONDS;
+    let (dated, undated): (Vec<_>, Vec<_>) = snapshots
+        .iter()
+        .partition(|snapshot| snapshot.created.seconds <= latest);
+    let mut expired = surplus(rule, undated);
+    let mut too_many = Vec::from_iter(expired.iter().map(|snapshot| snapshot.number));
+    expired.extend(surplus(rule, dated));
     too_many.sort_unstable();
     too_many.truncate(too_many.len().saturating_sub(UNDATED_MAX));
     expired.retain(|snapshot| {
@@ -113,9 +110,12 @@ pub(super) fn expired<'a>(
 }
 
 /// The scheduled snapshots that the rule does not keep.
-fn surplus<'a>(rule: &KeepRule, snapshots: &'a [SnapshotInfo]) -> Vec<&'a SnapshotInfo> {
+fn surplus<'a>(
+    rule: &KeepRule,
+    snapshots: impl IntoIterator<Item = &'a SnapshotInfo>,
+) -> Vec<&'a SnapshotInfo> {
     let mut scheduled: Vec<&SnapshotInfo> = snapshots
-        .iter()
+        .into_iter()
         .filter(|snapshot| snapshot.scheduled)
         .collect();
     scheduled.sort_by_key(|snapshot| std::cmp::Reverse(snapshot.number));
@@ -226,15 +226,12 @@ mod tests {
         assert_eq!(date(at(start - DAY_SECONDS), right.now_ms), at(start));
         let mut shared = right.clone();
         shared.jump_to(snapshots[2].created.seconds.cast_unsigned() * 1_000);
-        // The cluster has a clock of its own, or that of the writer.
-        for mut time in [right, shared] {
+        // The cluster has a clock of its own, by which the later snapshots replace nothing, or that of the writer.
+        for (mut time, over) in [(right, vec![]), (shared, vec![&snapshots[0]])] {
             time.now_ms += 2 * DAY_SECONDS.cast_unsigned() * 1_000 - 1;
             assert!(expired(&rule, &snapshots, &time, time.now_ms).is_empty());
             time.now_ms += 1;
-            assert_eq!(
-                expired(&rule, &snapshots, &time, time.now_ms),
-                [&snapshots[0]]
-            );
+            assert_eq!(expired(&rule, &snapshots, &time, time.now_ms), over);
         }
     }
 
@@ -249,6 +246,23 @@ mod tests {
         let snapshots = Vec::from_iter(
             (1..=51).map(|day: i64| snapshot(day.cast_unsigned(), day * DAY_SECONDS, true)),
         );
+        assert_eq!(
+            expired(&rule, &snapshots, &time, time.now_ms),
+            [&snapshots[0]]
+        );
+    }
+
+    /// On a volume that rarely changes, two boots with a wrong clock took both places of the rule.
+    #[test]
+    fn snapshots_with_a_future_date_push_out_no_real_one() {
+        let rule = KeepRule {
+            days: 2,
+            ..KeepRule::default()
+        };
+        let time = WitnessedTime::at(20 * DAY_SECONDS.cast_unsigned() * 1_000);
+        let snapshots = [(1, 5), (2, 10), (3, 80), (4, 110), (5, 20)]
+            .map(|(number, day)| snapshot(number, day * DAY_SECONDS, true));
+        assert!(expired(&rule, &snapshots[..4], &time, time.now_ms).is_empty());
         assert_eq!(
             expired(&rule, &snapshots, &time, time.now_ms),
             [&snapshots[0]]
