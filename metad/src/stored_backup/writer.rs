@@ -265,7 +265,8 @@ impl BackupWriter {
         let clients = label.clients(backends)?.in_class(Class::Background);
         let cluster = self.machine.read(|state| state.cluster())?;
         let clock = cluster.map(|own| qsfs_proto::internal::ClusterClock::of(own.id));
-        label.time_ms = former.time_ms.max(clock.unwrap_or_default().now_ms());
+        let now_ms = clock.unwrap_or_default().now_ms();
+        label.time_ms = former.time_ms.max(now_ms);
         (label.backups, label.garbage) = (former.backups, former.garbage);
         // Backups use the strictest policy of any volume. Without volumes no backup is needed, because the label then
         // holds the whole state.
@@ -301,7 +302,7 @@ impl BackupWriter {
             }
             label.backups.push(backup);
             label.garbage.extend(
-                surplus(&mut label.backups)
+                surplus(&mut label.backups, now_ms)
                     .into_iter()
                     .flat_map(|backup| backup.parts),
             );
@@ -469,15 +470,20 @@ async fn delete_garbage(
 
 /// Keeps the last backup of each hour, up to [`KEPT`] backups and for [`KEPT_MS`], and the bases of these backups.
 /// Removes the other backups from the list and returns them.
-fn surplus(backups: &mut Vec<StoredBackup>) -> Vec<StoredBackup> {
+///
+/// The time of labels never goes back, so it almost stands still after a clock was ahead. A backup with such a date
+/// counts as an hour of its own.
+fn surplus(backups: &mut Vec<StoredBackup>, now_ms: u64) -> Vec<StoredBackup> {
     let mut hours = BTreeSet::new();
     let mut bases = BTreeSet::new();
     let newest_ms = backups.last().map_or(0, |backup| backup.time_ms);
     let mut next_ms = newest_ms;
     let is_kept = |backup: &StoredBackup| {
         let replaced_ms = std::mem::replace(&mut next_ms, backup.time_ms);
+        let hour = u128::from(backup.time_ms) / INTERVAL.as_millis();
+        let is_ahead = Duration::from_millis(backup.time_ms.saturating_sub(now_ms)) > INTERVAL;
         let is_recent = newest_ms.saturating_sub(replaced_ms) < KEPT_MS
-            && hours.insert(u128::from(backup.time_ms) / INTERVAL.as_millis())
+            && hours.insert((hour, is_ahead.then_some(backup.time_ms)))
             && hours.len() <= KEPT;
         bases.extend(backup.base_ms().filter(|_| is_recent));
         is_recent || bases.contains(&backup.time_ms)
@@ -498,8 +504,18 @@ mod tests {
             parts: Vec::new(),
         };
         let mut backups: Vec<_> = (0..5).map(daily).collect();
-        assert_eq!(surplus(&mut backups).len(), 3);
+        assert_eq!(surplus(&mut backups, 4 * KEPT_MS).len(), 3);
         assert_eq!(backups[0].time_ms, 3 * KEPT_MS);
+    }
+
+    /// After one start with a clock 60 days ahead, each backup replaced the one before it, for 60 days.
+    #[test]
+    fn backups_with_a_future_date_are_kept_by_their_number() {
+        let mut backups = Vec::from_iter((0..30).map(|number| StoredBackup {
+            time_ms: 60 * KEPT_MS + number,
+            parts: Vec::new(),
+        }));
+        assert_eq!(surplus(&mut backups, KEPT_MS).len(), 30 - KEPT);
     }
 
     #[test]
@@ -519,7 +535,7 @@ mod tests {
                 parts: Vec::new(),
             })
             .collect();
-        assert_eq!(surplus(&mut backups).len(), 79 - KEPT);
+        assert_eq!(surplus(&mut backups, 1_789 * 60_000).len(), 79 - KEPT);
         assert_eq!(
             [0, KEPT - 1].map(|at| backups[at].time_ms / 60_000),
             [6 * 60, 1_789]
