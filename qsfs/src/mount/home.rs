@@ -161,7 +161,8 @@ impl HomeWatch {
         let volume = client.volume_by_id(self.volume).await?;
         let own = ClientFile::load(&self.state_dir).ok().flatten();
         let own = own.and_then(|file| file.client(&self.state_dir.client_file()).ok());
-        let now_ms = client.clock().now_ms();
+        // Leases are dated by leader time, which stays ahead for a while after a wrong clock.
+        let now_ms = client.clock().dating_ms();
         let is_free = volume.lease.is_none_or(|lease| {
             own.is_some_and(|own| is_same_client(own, lease.client)) || lease.expires_ms < now_ms
         });
