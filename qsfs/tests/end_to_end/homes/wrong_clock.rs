@@ -9,6 +9,8 @@ use qsfs_jepsen_tests::requirements::{has_programs, is_root_to};
 use qsfs_jepsen_tests::wait::holds;
 use qsfs_jepsen_tests::{wait_for, wait_for_success};
 use qsfs_proto::clock::now_ms;
+use qsfs_proto::identity::Identity;
+use qsfs_proto::status::FindingKind;
 use serde_json::Value;
 use std::fs;
 use std::process::Command;
@@ -86,6 +88,10 @@ impl ClockedMachine {
 
     fn has_removed_volume(&self) -> bool {
         self.run("volume list --deleted").contains("letters")
+    }
+
+    fn has_first_event(&self) -> bool {
+        self.run("audit").contains("created with the policy")
     }
 
     /// Returns the number of states that have expired in the mirror.
@@ -184,7 +190,7 @@ fn time_in_which_the_main_home_was_off_counts_once_the_second_home_confirms_it()
         .qsfs
         .wait_status("clocks that differ", |status| {
             let mut findings = status.findings.iter();
-            findings.any(|finding| finding.is(qsfs_proto::status::FindingKind::AgentClock))
+            findings.any(|finding| finding.is(FindingKind::AgentClock))
         });
     ams.assert_nothing_expires();
 
@@ -224,4 +230,86 @@ fn protections_end_on_a_machine_that_loses_its_power_again_and_again() {
     }
     ams.add_state();
     assert!(ams.states("number")[0] > 1 && !ams.has_removed_volume());
+}
+
+/// One such start renewed all certificates with future dates, so the cluster stayed down with the right clock. It also
+/// deleted the oldest events of the audit log.
+#[test]
+fn a_start_500_days_ahead_costs_neither_the_certificates_nor_the_audit_log() {
+    let Some(site) = site() else { return };
+    let mut ams = ClockedMachine::new(&site, "ams");
+    ams.machine.set_up_server(&format!("{INIT} --retain 1h"));
+    ams.add_state();
+    assert!(ams.has_first_event());
+
+    // Every holder has renewed after seven tenths of two years.
+    ams.reboot_wrong_by(520 * DAY_SECONDS);
+    ams.add_state();
+    wait_for("the agent to renew", || {
+        let identity = Identity::load(&ams.machine.dir().join("data/agent/identity"));
+        let validity = identity.and_then(|identity| identity.validity());
+        holds(
+            validity.as_ref().is_ok_and(|new| new.begins_ms > now_ms()),
+            format!("{validity:?}"),
+        )
+    });
+
+    ams.reboot_wrong_by(0);
+    ams.add_state();
+    assert!(ams.has_first_event());
+}
+
+/// The homes refused each other's short-lived certificates. So no backup was stored, a takeover left two writers, and
+/// the status blamed the clock that was right.
+#[test]
+fn homes_whose_clocks_differ_store_backups_and_keep_one_writer() {
+    let Some(site) = site() else { return };
+    let [mut ams, mut par] = ["ams", "par"].map(|name| ClockedMachine::new(&site, name));
+    let token = ams.machine.set_up_server(&format!("{INIT} --retain 1h"));
+    par.machine.set_up_server(&join(&token, "par"));
+    ams.run(
+        "--local-admin=@/data/metad volume set photos --policy 2+2 --survive location=1 --apply",
+    );
+    ams.reboot_wrong_by(60 * DAY_SECONDS);
+    ams.add_state();
+    ams.machine
+        .qsfs
+        .wait_status("findings that blame neither clock", |status| {
+            [FindingKind::AgentClock, FindingKind::MetadClock]
+                .into_iter()
+                .all(|kind| {
+                    let mut findings = status.findings.iter();
+                    findings.any(|one| {
+                        one.is(kind)
+                            && one
+                                .text
+                                .contains("only from ams, so either side may be wrong")
+                    })
+                })
+        });
+
+    let refused = par.machine.run("takeover --data @/data --apply").code_is(1);
+    assert!(
+        refused.stderr.contains("ams runs, but its clock differs"),
+        "{}",
+        refused.stderr
+    );
+    assert!(!par.machine.is_writable());
+    ams.add_state();
+
+    // A backup counts only when both agents have stored its label.
+    ams.machine.qsfs.wait_status("a new backup", |status| {
+        status.last_stored_backup_ms > now_ms()
+    });
+
+    ams.run("sync @-mount");
+    ams.machine.qsfs.wait_status("the new policy", |status| {
+        status.volumes[0].to_reencode == 0
+    });
+    ams.machine.power_off();
+    par.machine.run("takeover --data @/data --apply").ok();
+    fs::write(par.machine.mount().join("file"), "at par").unwrap();
+    ams.machine.power_on();
+    ams.machine.wait_to_read("file", "at par");
+    assert!(!ams.machine.is_writable());
 }
