@@ -12,7 +12,8 @@
 //! Invariants: a place is listed on the backend's disk before it gets a segment; a segment is answered for from one
 //! place only, so a lost place looks like a lost copy, never like a shorter one; `qsfs-tails` is not created here, so
 //! nothing lands on the bare mount point of a missing SSD; a place stays listed until every segment that metad expects
-//! of this backend is found elsewhere, because a missing or empty directory may only lack its disk.
+//! of this backend is found elsewhere, because a missing or empty directory may only lack its disk; while a
+//! listed place cannot be read, the backend never says that it has no copy.
 
 mod place;
 pub(crate) mod sweep;
@@ -46,6 +47,14 @@ struct OtherPlaces {
     failure: Option<(Instant, String)>,
     /// The places that the last call of [`BackendTails::forget_unused`] has found unused.
     unused: Vec<PathBuf>,
+}
+
+/// Where a segment is, or may be.
+#[derive(Default)]
+struct SegmentSearch {
+    found: Option<Arc<TailPlace>>,
+    /// A place that could not be searched.
+    unread: Option<Arc<TailPlace>>,
 }
 
 /// The tails of one backend. All calls block, unless they say otherwise.
@@ -228,15 +237,21 @@ impl BackendTails {
         places
     }
 
-    fn place_of(&self, key: SegmentKey) -> Result<Option<Arc<TailPlace>>, ReplicaError> {
-        let mut places = self.places();
-        places.retain(|place| place.has(key));
-        match places.len() {
-            0 | 1 => Ok(places.pop()),
-            _ => Err(ReplicaError::failed(
-                "it has two copies of this segment, and cannot tell which is complete",
-            )),
+    fn search(&self, key: SegmentKey) -> Result<SegmentSearch, ReplicaError> {
+        let mut search = SegmentSearch::default();
+        for place in self.places() {
+            match place.has(key) {
+                Ok(true) if search.found.is_some() => {
+                    return Err(ReplicaError::failed(
+                        "it has two copies of this segment, and cannot tell which is complete",
+                    ));
+                }
+                Ok(true) => search.found = Some(place),
+                Ok(false) => {}
+                Err(_) => search.unread = Some(place),
+            }
         }
+        Ok(search)
     }
 
     /// Carries out a request.
@@ -246,13 +261,22 @@ impl BackendTails {
         request: ReplicaRequest,
     ) -> Result<ReplicaAnswer, ReplicaError> {
         let best = || self.usable_place().unwrap_or_else(|| Arc::clone(&self.own));
-        match (&request.action, self.place_of((volume, request.segment))?) {
+        let SegmentSearch { found, unread } = self.search((volume, request.segment))?;
+        match (&request.action, found) {
             (ReplicaAction::Probe, _) => best().probe(),
             (ReplicaAction::Create, None) => self.create(volume, request),
-            (_, None) => Err(ReplicaError::Unknown),
+            (_, None) => Err(unread.map_or(ReplicaError::Unknown, |place| place.absence())),
             (ReplicaAction::Append(..), Some(place)) if place.dir != best().dir => Err(
                 ReplicaError::failed("it keeps new tails in another directory"),
             ),
+            (ReplicaAction::Fence | ReplicaAction::Read(_), Some(place)) => {
+                place.handle(volume, request).map_err(|error| {
+                    match place.dir == self.own.dir || place.may_exist() {
+                        true => error,
+                        false => place.absence(),
+                    }
+                })
+            }
             (_, Some(place)) => place.handle(volume, request),
         }
     }
@@ -295,7 +319,7 @@ impl BackendTails {
     /// Deletes a segment that metad does not list.
     pub(crate) fn remove(&self, key: SegmentKey) -> io::Result<()> {
         let mut places = self.places();
-        places.retain(|place| place.has(key));
+        places.retain(|place| place.has(key) == Ok(true));
         places.iter().try_for_each(|place| place.remove(key))
     }
 }

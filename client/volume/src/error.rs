@@ -127,7 +127,8 @@ pub enum MountError {
     /// A takeover would lose changes of the former writer.
     #[error(
         "the last changes of the former writer cannot be read from its tail ({0}); \
-         start the agents that have it, or mount with --discard-tail to continue without these changes"
+         start the agents that have it, with all their disks, or mount with --discard-tail to continue without \
+         these changes"
     )]
     TailUnreadable(TailError),
     /// A standby cannot become the writer.

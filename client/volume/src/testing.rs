@@ -63,6 +63,10 @@ pub struct World {
     pub rollback_epoch: Epoch,
     pub followers: Vec<FollowerReport>,
     pub replicas: BTreeMap<BackendId, ReplicaStore>,
+    /// The backends whose tails are on an absent disk.
+    pub absent_tails: BTreeSet<BackendId>,
+    /// Answers with the records of chosen datafiles wait while this is locked for writing.
+    pub records_gate: Arc<tokio::sync::RwLock<()>>,
 }
 
 /// The volume's records in metad at the time of a backup.
@@ -214,6 +218,22 @@ impl FakeCluster {
             rows.volume.clone_from(&backup.volume);
             rows.volume.epoch = Epoch(world.began_anew);
         });
+    }
+
+    /// Recovers the cluster from backends that have lost the oldest data datafile.
+    pub fn recover_without_first_datafile(&self) {
+        let mut backup = self.back_up();
+        let mut records = backup.0.records.values();
+        let lost = records
+            .find(|record| record.stream == Stream::Data)
+            .unwrap()
+            .datafile;
+        backup.0.records.remove(&lost);
+        self.0
+            .lock()
+            .pieces
+            .retain(|(_, key), _| PieceKey::from_bytes(key).unwrap().datafile != lost);
+        self.restore(&backup);
     }
 
     /// Makes the state of a backup the present, as a rollback with a takeover does.
@@ -384,6 +404,8 @@ impl Cluster for FakeCluster {
         _: VolumeId,
         datafiles: &[DatafileId],
     ) -> Result<Vec<EncodingRecord>, MetadError> {
+        let gate = Arc::clone(&self.0.lock().records_gate);
+        drop(gate.read().await);
         Ok(self.reachable()?.metad.records(VOLUME, datafiles))
     }
 
@@ -541,6 +563,10 @@ impl PieceStore for FakeBackend {
     async fn tail(&self, _: &[u8], request: &[u8]) -> Result<Bytes, ClientError> {
         self.admit(true).await?;
         let world = self.world.lock();
+        if world.absent_tails.contains(&self.id) {
+            let absent = protocol::ReplicaError::absent("/ssd".as_ref());
+            return Ok(protocol::encode(&Err::<(), _>(absent)));
+        }
         Ok(protocol::encode(
             &world.replicas[&self.id].handle(VOLUME, protocol::decode(request).unwrap()),
         ))

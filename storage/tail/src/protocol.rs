@@ -80,7 +80,21 @@ pub enum ReplicaError {
     Failed(String),
 }
 
+/// The beginning of the text of [`ReplicaError::absent`]. It is a part of the protocol: released clients could not
+/// decode a new variant.
+const ABSENT: &str = "its copy may be on an absent disk";
+
 impl ReplicaError {
+    /// Says that the segment may be in a directory that the member cannot read now.
+    #[doc(hidden)]
+    pub fn absent(dir: &std::path::Path) -> Self {
+        Self::Failed(format!("{ABSENT}, in {}", dir.display()))
+    }
+
+    pub(crate) fn is_absent(&self) -> bool {
+        matches!(self, Self::Failed(text) if text.starts_with(ABSENT))
+    }
+
     /// Wraps an error that has no variant of its own.
     pub fn failed(error: impl ToString) -> Self {
         Self::Failed(error.to_string())

@@ -26,7 +26,8 @@ type MemberEnds = Vec<(BackendId, u64)>;
 pub enum MayDiscard {
     /// No segment may be left out.
     Nothing,
-    /// Segments on which no `fsync` has relied may be left out.
+    /// Segments on which no `fsync` has relied may be left out, unless a member says that its copy may be on an absent
+    /// disk.
     NotRequired,
     /// Every segment may be left out.
     Everything,
@@ -106,14 +107,19 @@ impl TailReader {
         let fenced = join_all(
             log.segments
                 .iter()
-                .map(|segment| self.ask_any(segment, ReplicaAction::Fence)),
+                .map(|segment| self.ask_members(segment, ReplicaAction::Fence)),
         )
         .await;
         let mut kept = Vec::new();
-        for (segment, ends) in log.segments.iter().zip(fenced) {
+        for (segment, (ends, absent)) in log.segments.iter().zip(fenced) {
+            let mut outcome = async { self.read(segment, ends?, sink).await }.await;
+            if let (Err(error @ TailError::Member(..)), Some(absent)) = (&mut outcome, absent) {
+                *error = absent;
+            }
+            let is_needed = segment.required || outcome.as_ref().is_err_and(is_absent);
             let is_optional = may_discard == MayDiscard::Everything
-                || (may_discard == MayDiscard::NotRequired && !segment.required);
-            match async { self.read(segment, ends?, sink).await }.await {
+                || (may_discard == MayDiscard::NotRequired && !is_needed);
+            match outcome {
                 Ok(()) => kept.push(segment.clone()),
                 Err(error @ (TailError::Member(..) | TailError::Gap(_))) if is_optional => {
                     tracing::warn!(%error, "a part of the tail cannot be read; the last changes of the former writer \
@@ -170,24 +176,46 @@ impl TailReader {
         segment: &TailSegment,
         action: ReplicaAction,
     ) -> Result<MemberEnds, TailError> {
+        self.ask_members(segment, action).await.0
+    }
+
+    /// Like [`Self::ask_any`]. Also returns the error of a member whose copy may be on an absent disk.
+    async fn ask_members(
+        &self,
+        segment: &TailSegment,
+        action: ReplicaAction,
+    ) -> (Result<MemberEnds, TailError>, Option<TailError>) {
         let end_of = async |member: BackendId| {
             ask(self.cluster.as_ref(), member, segment.id, action.clone())
                 .await
                 .map(|answer| (member, answer.next))
         };
         let mut asked: FuturesUnordered<_> = segment.members.iter().copied().map(end_of).collect();
+        let mut absent = None;
+        let mut note = |answer: &Result<(BackendId, u64), TailError>| {
+            if let Err(TailError::Member(member, error)) = answer
+                && error.is_absent()
+            {
+                absent = Some(TailError::Member(*member, error.clone()));
+            }
+        };
         let mut first = Err(TailError::NoMembers);
         while first.is_err()
             && let Some(answer) = asked.next().await
         {
+            note(&answer);
             first = answer;
         }
-        let mut ends = vec![first?];
+        let mut ends = match first {
+            Ok(first) => vec![first],
+            Err(error) => return (Err(error), absent),
+        };
         while let Ok(Some(answer)) = tokio::time::timeout(OTHERS_WAIT, asked.next()).await {
+            note(&answer);
             ends.extend(answer);
         }
         ends.sort_by_key(|(_, end)| std::cmp::Reverse(*end));
-        Ok(ends)
+        (Ok(ends), absent)
     }
 
     /// Reads from one member, and continues with the next if it fails.
@@ -252,6 +280,10 @@ impl TailReader {
         }
         Ok(())
     }
+}
+
+fn is_absent(error: &TailError) -> bool {
+    matches!(error, TailError::Member(_, error) if error.is_absent())
 }
 
 /// Assigns the log to a new writer, which continues after the operation `sequence`. The old segments are limited to

@@ -126,9 +126,13 @@ impl TailPlace {
         self.open().is_ok_and(|store| !store.segments().is_empty())
     }
 
-    pub(super) fn has(self: &Arc<Self>, key: SegmentKey) -> bool {
-        self.open()
-            .is_ok_and(|store| store.segments().contains(&key))
+    pub(super) fn has(self: &Arc<Self>, key: SegmentKey) -> Result<bool, ReplicaError> {
+        Ok(self.open()?.segments().contains(&key))
+    }
+
+    /// The answer for a segment that may be here while the place cannot be read.
+    pub(super) fn absence(&self) -> ReplicaError {
+        ReplicaError::absent(self.dir.parent().unwrap_or(&self.dir))
     }
 
     /// Carries out a request. It waits for as long as the disk takes, because only the sender knows how long it can

@@ -123,7 +123,7 @@ fn without_its_ssd_a_backend_keeps_tails_itself_until_the_ssd_returns() {
     );
     assert_eq!(
         ask(&tails, 1, ReplicaAction::Fence),
-        Err(ReplicaError::Unknown)
+        Err(ReplicaError::absent(&disks.path("ssd")))
     );
     begin(&tails, 2);
     assert!(disks.has("disk/tails", 2) && !disks.path("ssd").exists());
@@ -151,6 +151,10 @@ fn an_ssd_that_fails_in_use_is_left_at_once() {
     begin(&tails, 2);
     fs::remove_dir_all(disks.path("ssd")).unwrap();
     assert!(append(&tails, 2, 1).is_err());
+    assert_eq!(
+        ask(&tails, 2, ReplicaAction::Read(0)),
+        Err(ReplicaError::absent(&disks.path("ssd")))
+    );
     begin(&tails, 3);
     assert!(disks.has("disk/tails", 3));
 }
@@ -210,6 +214,10 @@ fn a_dead_ssd_is_forgotten_when_two_sweeps_miss_no_segment() {
         tails.forget_unused(&[(VOLUME, segment(expected))]).unwrap();
     }
     assert!(missing_tails(&disks.path("disk")).is_empty());
+    assert_eq!(
+        ask(&tails, 1, ReplicaAction::Fence),
+        Err(ReplicaError::Unknown)
+    );
     assert_eq!(tails.warning(), None);
 }
 

@@ -232,3 +232,40 @@ async fn a_writer_takes_the_volume_back_if_its_successor_does_not_come() {
     assert_eq!(read(&next, "before").await.unwrap(), b"1");
     assert_eq!(read(&next, "after").await.unwrap(), b"2");
 }
+
+/// A server booted without its SSD. The next writer gave the tail up, and the agent deleted it when the SSD was back.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_tail_on_an_absent_disk_is_discarded_only_on_request() {
+    for (member, returns) in [(0, true), (1, true), (0, false)] {
+        let (cluster, base) = cluster();
+        let session = Session::begin(taker(&cluster, &base, 1)).await.unwrap();
+        write_durably(&session, "file", b"old");
+        kill(session).await;
+        for segment in &mut cluster.metad().tail.log.segments {
+            segment.required = false;
+        }
+        let members = cluster.metad().tail.log.segments[0].members.clone();
+        cluster.0.lock().absent_tails.insert(members[member]);
+        cluster.set_trouble(&[members[1 - member].0], Some(Trouble::Down));
+        let refused = Session::begin(taker(&cluster, &base, 2)).await.unwrap_err();
+        let text = refused.to_string();
+        assert!(
+            text.contains("/ssd") && text.contains("--discard-tail"),
+            "{text}"
+        );
+
+        cluster.0.lock().absent_tails.retain(|_| !returns);
+        let options = TailOptions {
+            discard_unreadable: !returns,
+            ..TailOptions::default()
+        };
+        let session = Session::begin_with(taker(&cluster, &base, 2), options)
+            .await
+            .unwrap();
+        assert_eq!(
+            read(&session, "file").await.ok(),
+            returns.then(|| b"old".to_vec())
+        );
+        kill(session).await;
+    }
+}
