@@ -6,16 +6,17 @@
 use super::SegmentKey;
 use qsfs_proto::api::{MetadError, RESTORED_GRACE_MS, SegmentId, TailLog};
 use qsfs_proto::client::MetadClient;
+use qsfs_proto::internal::ClusterClock;
 use qsfs_zstor::id::BackendId;
 
 /// Returns the first epoch after the last restore of metad, or 0 if there was none within the grace. Call it after an
 /// answer of metad, which may be the first sign of a restore.
 pub(crate) fn restored_epoch(client: &MetadClient) -> u64 {
-    let restored_s = client.began_anew();
-    let age_ms = client
-        .clock()
-        .witnessed()
-        .age_ms(restored_s.saturating_mul(1_000));
+    epoch_in_grace(client.began_anew(), client.clock())
+}
+
+fn epoch_in_grace(restored_s: u64, clock: ClusterClock) -> u64 {
+    let age_ms = clock.witnessed().age_ms(restored_s.saturating_mul(1_000));
     match age_ms < RESTORED_GRACE_MS {
         true => restored_s,
         false => 0,
@@ -52,4 +53,21 @@ pub(crate) async fn expected_of(
         expected.extend(own.map(|segment| (volume.id, segment.id)));
     }
     Ok(Some(expected))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::jumped_clock;
+
+    /// One clock that jumped ahead after a restore ended the grace, and the kept segments were deleted.
+    #[test]
+    fn only_witnessed_time_ends_the_grace_after_a_restore() {
+        const DAY_MS: u64 = 86_400_000;
+        for (ran_ms, is_in_grace) in [(0, true), (RESTORED_GRACE_MS, false)] {
+            let restored_s = (qsfs_proto::clock::now_ms() - ran_ms - 61 * DAY_MS) / 1_000;
+            let epoch = epoch_in_grace(restored_s, jumped_clock(ran_ms));
+            assert_eq!(epoch, if is_in_grace { restored_s } else { 0 });
+        }
+    }
 }
