@@ -1,10 +1,14 @@
 //! Finds the files and directories that unpushed journals have changed, and their final paths.
+//!
+//! A recovery of metad can lose the record of a datafile but keep its journal. Files with contents in such a datafile
+//! count as changed too.
 
 use super::ChangedFile;
 use super::source::ContentSource;
 use qsfs_fs::namespace::{
     Action, Attributes, Ino, Namespace, NamespaceEntry, NamespaceError, Operation, RenameMode,
 };
+use qsfs_zstor::id::DatafileId;
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 use std::os::unix::ffi::OsStringExt;
@@ -16,6 +20,8 @@ pub(super) struct JournalChanges {
     inodes: BTreeSet<Ino>,
     /// The new names that renames created. Names are kept because the record of a rename does not contain the inode.
     names: BTreeSet<(Ino, Vec<u8>)>,
+    /// The datafiles that the journals have written to.
+    datafiles: BTreeSet<DatafileId>,
 }
 
 impl JournalChanges {
@@ -33,6 +39,7 @@ impl JournalChanges {
         }
         for extent in &operation.all_extents() {
             source.verify(extent);
+            self.datafiles.insert(extent.datafile);
         }
         self.note_action(operation.action);
         for action in operation.also {
@@ -100,6 +107,12 @@ impl JournalChanges {
         namespace: &Namespace,
         source: &ContentSource,
     ) -> Result<Vec<ChangedFile>, NamespaceError> {
+        let mut unrecorded = BTreeSet::new();
+        for id in source.sealed().filter(|id| !self.datafiles.contains(id)) {
+            if namespace.live_bytes(id)? > 0 {
+                unrecorded.insert(id);
+            }
+        }
         let mut changed = Vec::new();
         let mut directories = vec![(Ino::ROOT, PathBuf::new())];
         while let Some((directory, path)) = directories.pop() {
@@ -113,9 +126,17 @@ impl JournalChanges {
                 if entry.kind == libc::S_IFDIR {
                     directories.push((entry.ino, path.clone()));
                 }
-                if self.inodes.contains(&entry.ino) || self.names.contains(&(directory, entry.name))
+                let is_changed = self.inodes.contains(&entry.ino)
+                    || self.names.contains(&(directory, entry.name));
+                if !is_changed && unrecorded.is_empty() {
+                    continue;
+                }
+                let extents = namespace.extents_of(entry.ino)?;
+                if is_changed
+                    || extents
+                        .iter()
+                        .any(|extent| unrecorded.contains(&extent.datafile))
                 {
-                    let extents = namespace.extents_of(entry.ino)?;
                     let remote = extents
                         .iter()
                         .filter(|extent| !source.is_local(extent.datafile));

@@ -237,10 +237,14 @@ impl Export<'_> {
                 self.problem(&path, error.to_string());
             }
         }
+        // The target is created with the first file.
+        if self.known.is_empty() {
+            return self.done;
+        }
         let target = File::open(self.target);
         if let Err(error) = target.and_then(|target| Ok(rustix::fs::syncfs(target)?)) {
             self.problem(
-                Path::new(""),
+                Path::new("."),
                 format!("the exported files may not be durable yet: {error}"),
             );
         }

@@ -72,6 +72,12 @@ impl ContentSource {
         }
     }
 
+    /// Returns the datafiles that are complete, but not committed.
+    pub(super) fn sealed(&self) -> impl Iterator<Item = DatafileId> {
+        let files = self.files.iter();
+        files.filter_map(|(id, (stage, _))| (*stage == Stage::Sealed).then_some(*id))
+    }
+
     pub(super) fn is_local(&self, datafile: DatafileId) -> bool {
         self.files.contains_key(&datafile)
     }

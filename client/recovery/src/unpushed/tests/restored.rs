@@ -80,3 +80,39 @@ async fn evicted_files_that_a_restore_has_undone_are_exported() {
     assert!(exported.problems.is_empty(), "{exported:?}");
     assert!(std::fs::read(target.join("new")).unwrap() == contents(2, 4_000_000));
 }
+
+/// A recovery kept the journal of a file, but not the record of its data. The export then found no file, and failed.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn files_whose_records_a_recovery_has_lost_are_exported() {
+    let cluster = FakeCluster::new("2+1", 0, 1);
+    let temp = tempfile::tempdir().unwrap();
+    let dir = temp.path().join("a");
+    let (session, _) = with_backup(&cluster, &dir).await;
+    kill(session).await;
+    cluster.recover_without_first_datafile();
+    let taker = SessionParts {
+        takeover: true,
+        ..parts(&cluster, &temp.path().join("b"), 2)
+    };
+    let taker = Session::begin(taker).await.unwrap();
+    write(&taker, "theirs", b"x");
+    sync(&taker).await.unwrap();
+    let reader = SessionParts {
+        read_only: true,
+        ..parts(&cluster, &dir, 1)
+    };
+    Session::begin(reader).await.unwrap().stop().await;
+
+    let state = StateDir::new(&dir);
+    let kept = kept_aside(&media(), &state).unwrap().remove(0);
+    let scratch = tempfile::tempdir().unwrap();
+    let load = || Unpushed::load(&media(), &state, kept, scratch.path());
+    let mut found = tokio::task::block_in_place(load).unwrap();
+    assert_eq!(names(&found), ["old"]);
+    let target = temp.path().join("exported");
+    assert_eq!(export(&found, &target).problems, []);
+    assert!(std::fs::read(target.join("old")).unwrap() == contents(1, 4_000_000));
+
+    found.changed.clear();
+    assert_eq!(export(&found, &temp.path().join("nothing")).problems, []);
+}
