@@ -21,6 +21,7 @@ use crate::fetch::Fetcher;
 use crate::store::StoreSettings;
 use crate::store::append::{KIND_RECORD, meta_header};
 use crate::store::fenced_data::set_aside;
+use crate::store::ids::is_unique;
 use crate::store::layout::{DatafileName, Stage, StateDir};
 use crate::store::open::{OpenContext, Opened, local_names, open};
 use download::MetaDownload;
@@ -163,7 +164,7 @@ pub(crate) async fn recover_as(
     }
     adopt_committed(&from, &by_id)?;
     reset_foreign_namespace(&from, &by_id)?;
-    drop_released(&from, &by_id)?;
+    let unrecorded = drop_released(&from, &by_id)?;
     let start = match from.began_anew {
         true => taken_back::start(&from)?.max(head.recover_from),
         false => head.recover_from,
@@ -181,6 +182,11 @@ pub(crate) async fn recover_as(
             rebuilt,
             gap,
         } = load_namespace(&from.dir, &opened.store, start)?;
+        for id in unrecorded {
+            if namespace.live_bytes(id)? == 0 {
+                opened.store.drop_local(id);
+            }
+        }
         report.rebuilt = rebuilt;
         report.gap = gap;
         report.sequence = namespace.applied_sequence();
@@ -277,20 +283,25 @@ fn adopt_committed(
     Ok(())
 }
 
-/// Removes local copies of datafiles that metad has released in the meantime.
+/// Removes local copies of datafiles that metad has released in the meantime. Keeps and returns the data datafiles
+/// whose records a restore may have lost: only the namespace can tell whether files use them.
 fn drop_released(
     from: &RecoverFrom,
     records: &BTreeMap<DatafileId, &EncodingRecord>,
-) -> Result<(), MountError> {
+) -> Result<Vec<DatafileId>, MountError> {
     let recover_from = from.volume.head.recover_from;
     download::remove_parts_before(&from.media, &from.dir, recover_from);
+    let mut unrecorded = Vec::new();
     for name in local_names(&from.media, &from.dir)? {
         let old = name.stream == Stream::Meta && name.id < recover_from;
         if name.stage == Stage::Pushed && (old || !records.contains_key(&name.id)) {
-            remove(&from.media, &from.dir, name)?;
+            match from.began_anew && name.stream == Stream::Data && is_unique(name.id) {
+                true => unrecorded.push(name.id),
+                false => remove(&from.media, &from.dir, name)?,
+            }
         }
     }
-    Ok(())
+    Ok(unrecorded)
 }
 
 /// Removes a local datafile with its checksums.
@@ -337,8 +348,8 @@ fn find_damaged(from: &RecoverFrom, wanted: &[&EncodingRecord]) -> BTreeSet<Data
         if let Err(reason) = verify_pushed(&from.media, &path, record.datafile, record.plain_bytes)
         {
             tracing::warn!(
-                            path = %path.display(), %reason,
-                            "the local copy of a committed datafile is damaged; it is fetched again"
+                path = %path.display(), %reason,
+                "the local copy of a committed datafile is damaged; it is fetched again"
             );
             damaged.insert(name.id);
         }

@@ -11,11 +11,12 @@ use crate::error::MountError;
 use crate::push::policy::meets_policy;
 use crate::push::transfer::TransferContext;
 use crate::push::unfinished;
+use crate::store::layout::Stage;
 use crate::store::saved_records::{RecordsDraft, SavedRecords};
 use futures::future::{BoxFuture, FutureExt};
 use qsfs_disk::datafile::DatafileError;
 use qsfs_proto::backoff::Backoff;
-use qsfs_zstor::id::{DatafileId, Epoch};
+use qsfs_zstor::id::{DatafileId, Epoch, Stream};
 use qsfs_zstor::record::EncodingRecord;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -81,6 +82,8 @@ impl Inventory {
         let media = context.store.media();
         let dir = context.store.dir();
         let mut unlisted = block_in_place(|| live_elsewhere(context, namespace))?;
+        let cached = context.store.catalog().at(Stream::Data, Stage::Pushed);
+        let mut cached: BTreeSet<_> = cached.iter().map(|file| file.name.id).collect();
         let mut draft = block_in_place(|| RecordsDraft::create(media, dir));
         let mut below_policy = BTreeSet::new();
         self.mount.committed.replace([]);
@@ -96,8 +99,17 @@ impl Inventory {
             after = last.datafile;
             for record in &page {
                 unlisted.remove(&record.datafile);
+                cached.remove(&record.datafile);
             }
             draft = self.add(&page, draft, &mut below_policy);
+        }
+        if context.cluster.began_anew() > 0 {
+            let is_lost = |id| {
+                unlisted.contains_key(&id)
+                    || (cached.contains(&id) && !matches!(namespace.live_bytes(id), Ok(0)))
+            };
+            block_in_place(|| context.store.push_unrecorded(is_lost))?;
+            unlisted.retain(|id, _| context.store.catalog().get(*id).is_none());
         }
         let (given, lost) = give_saved(context, self.epoch, unlisted, namespace).await?;
         *self.mount.lost.lock() = lost;

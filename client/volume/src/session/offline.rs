@@ -19,6 +19,7 @@ use crate::lease::{self, HeldLease};
 use crate::recover::history::LocalHistory;
 use crate::recover::local_datafiles;
 use crate::store::LocalStore;
+use crate::store::ids::is_unique;
 use crate::store::layout::Stage;
 use crate::tail::link::TailLink;
 use qsfs_proto::api::Head;
@@ -182,7 +183,14 @@ impl Session {
         if store.unpushed_bytes() > 0 && !self.can_push(view, head, &by_id).await? {
             return Err(ReconnectError::Mismatch);
         }
-        block_in_place(|| drop_released(store, volume.head.recover_from.min(head), &by_id));
+        block_in_place(|| {
+            drop_released(
+                store,
+                volume.head.recover_from.min(head),
+                &by_id,
+                began_anew > 0,
+            )
+        });
         self.following
             .follower
             .lock()
@@ -271,11 +279,18 @@ fn is_part_of_volume(
 }
 
 /// Drops the local copies of released data, and the journals before `first_journal`. Blocking.
-fn drop_released(store: &LocalStore, first_journal: DatafileId, records: &RecordsById<'_>) {
+fn drop_released(
+    store: &LocalStore,
+    first_journal: DatafileId,
+    records: &RecordsById<'_>,
+    was_restored: bool,
+) {
     for file in store.catalog().all() {
         let id = file.name.id;
         let is_released = match file.name.stream {
             Stream::Meta => id < first_journal,
+            // This may be a last copy, which the cache finds out before it evicts the copy.
+            Stream::Data if was_restored && is_unique(id) && !records.contains_key(&id) => false,
             Stream::Data => records.get(&id).is_none_or(|record| {
                 (record.stream, record.plain_bytes) != (Stream::Data, file.bytes)
             }),

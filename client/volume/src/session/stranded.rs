@@ -92,7 +92,10 @@ impl StrandedReporter {
         let _removing = self.removing.lock();
         let term = self.mount.filesystem.namespace().writer_term().ok()??;
         let store = &self.mount.store;
-        if let Err(error) = stranded::remove_covered(store.media(), store.dir(), term) {
+        // A restore of metad may have lost what the volume had in an earlier term.
+        if term.epoch.0 >= self.context.cluster.began_anew()
+            && let Err(error) = stranded::remove_covered(store.media(), store.dir(), term)
+        {
             tracing::debug!(%error, "cannot delete a copy of changes that the volume has");
         }
         Some(term)

@@ -23,6 +23,11 @@ pub(super) fn first_id_after(last: DatafileId) -> DatafileId {
     DatafileId(last.next().0.max(RANDOM_IDS_FROM) + os_rng().random_range(0..SKIP_MAX))
 }
 
+/// Whether this id means the same bytes in every history of the volume.
+pub(crate) const fn is_unique(id: DatafileId) -> bool {
+    id.0 >= RANDOM_IDS_FROM
+}
+
 /// The period within which the ids from older versions mean the same bytes. A writer of such a version may repeat ids
 /// after a restore of metad, or when it follows another writer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]

@@ -146,7 +146,7 @@ async fn a_full_disk_takes_few_unconfirmed_copies_and_no_last_copy() {
 }
 
 /// Flips a bit in the first pushed datafile of a stream, and returns its path.
-fn damage(session: &Session, stream: Stream) -> PathBuf {
+pub(super) fn damage(session: &Session, stream: Stream) -> PathBuf {
     let file = session
         .local()
         .catalog()

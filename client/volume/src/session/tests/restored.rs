@@ -288,3 +288,53 @@ async fn datafiles_whose_restored_records_have_no_shards_are_stored_again() {
         check_elsewhere(&cluster, &temp.path().join("b"), &[("old", 1), ("new", 2)]).await;
     }
 }
+
+/// A recovery lost the record of a datafile, and another machine wrote first. The former writer then set its copy
+/// aside, or deleted it if it had followed that machine before.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_former_writer_pushes_its_last_copy_after_another_writer() {
+    for (has_followed, is_damaged) in [(false, false), (true, false), (false, true)] {
+        let cluster = FakeCluster::new("2+1", 0, 1);
+        let temp = tempfile::tempdir().unwrap();
+        let dir = temp.path().join("a");
+        let (session, _) = with_backup(&cluster, &dir).await;
+        if is_damaged {
+            last_copies::damage(&session, Stream::Data);
+        }
+        kill(session).await;
+        let write_elsewhere_and_follow = async |name| {
+            let taker = SessionParts {
+                takeover: true,
+                ..parts(&cluster, &temp.path().join(name), 2)
+            };
+            let taker = Session::begin(taker).await.unwrap();
+            write(&taker, name, b"x");
+            taker.end(soon(), &|_| {}).await.unwrap();
+            let reader = SessionParts {
+                read_only: true,
+                ..parts(&cluster, &dir, 1)
+            };
+            let reader = Session::begin(reader).await.unwrap();
+            reader.stop().await;
+            kill(reader).await;
+        };
+        if has_followed {
+            write_elsewhere_and_follow("before").await;
+        }
+        cluster.recover_without_first_datafile();
+        write_elsewhere_and_follow("after").await;
+
+        let back = begin(&cluster, &dir).await;
+        crate::stranded::discard(back.local().dir()).unwrap();
+        write(&back, "later", &contents(3, 4_000_000));
+        back.sync(soon(), is_damaged, &|_| {}).await.unwrap();
+        kill(back).await;
+        let files = [("old", 1), ("new", 2), ("later", 3)];
+        check_elsewhere(
+            &cluster,
+            &temp.path().join("c"),
+            &files[usize::from(is_damaged)..],
+        )
+        .await;
+    }
+}
