@@ -157,13 +157,17 @@ impl Cache {
 
     /// The local bytes of the datafiles that the cluster is known to be unable to read.
     fn last_copy_bytes(&self) -> u64 {
-        let bytes_of = |id| {
-            let file = self.store.catalog().get(id);
-            file.filter(|file| file.name.stage == Stage::Pushed)
-                .map_or(0, |file| file.bytes)
-                + self.read_cache().map_or(0, |cache| cache.bytes_of(id))
-        };
-        self.last_copies().into_iter().map(bytes_of).sum()
+        self.last_copies()
+            .into_iter()
+            .map(|id| self.copy_bytes_of(id))
+            .sum()
+    }
+
+    fn copy_bytes_of(&self, id: DatafileId) -> u64 {
+        let file = self.store.catalog().get(id);
+        file.filter(|file| file.name.stage == Stage::Pushed)
+            .map_or(0, |file| file.bytes)
+            + self.read_cache().map_or(0, |cache| cache.bytes_of(id))
     }
 
     /// Opens the read cache in the state directory. Until then, nothing that is fetched is kept. Blocking.
@@ -442,6 +446,17 @@ impl Cache {
     /// copies that no file uses any more. Blocking.
     pub(crate) fn tidy(&self, namespace: &Namespace, cancelled: &CancellationToken) {
         if let Some(last_copies) = self.last_copies.get() {
+            // metad also has no record of a datafile that was released long ago.
+            for id in last_copies.unrecorded() {
+                if self.may_evict() && matches!(namespace.live_bytes(id), Ok(0)) {
+                    self.store.evict(id);
+                }
+            }
+            for id in last_copies.datafiles() {
+                if self.copy_bytes_of(id) == 0 {
+                    last_copies.forget(id);
+                }
+            }
             last_copies.recheck();
         }
         self.load_read_cache(cancelled);
@@ -459,22 +474,39 @@ impl Cache {
         if let Some(max_age) = self.max_age() {
             let is_old =
                 |last_used_us| Duration::from_micros(at_us.saturating_sub(last_used_us)) > max_age;
-            self.evict_unpinned(|copy| is_old(copy.last_used), COPIED_BYTES_MAX);
+            let _evicting = self.evicting.lock();
+            let mut copies = self.candidates(&self.datafiles().0);
+            copies.retain(|copy| is_old(copy.last_used));
+            self.evict(eviction::choose(copies, 0, u64::MAX, COPIED_BYTES_MAX));
+            self.measure_room();
         }
     }
 
-    /// Evicts the copies that match, except for their pinned bytes.
-    fn evict_unpinned(
-        &self,
-        matches: impl Fn(&Candidate<LocalCopy>) -> bool,
-        copied_bytes_max: u64,
-    ) -> Evicted {
-        let _evicting = self.evicting.lock();
-        let mut copies = self.candidates(&self.datafiles().0);
-        copies.retain(matches);
-        let evicted = self.evict(eviction::choose(copies, 0, u64::MAX, copied_bytes_max));
-        self.measure_room();
-        evicted
+    /// Evicts all unpinned copies that metad confirms anew. Each page goes as soon as it is confirmed, because the
+    /// first answers about a large cache would be outdated before the last ones arrive.
+    fn evict_page_by_page(&self) -> Evicted {
+        let ask = |ids: &[DatafileId]| self.last_copies.get().is_none_or(|last| last.ask_anew(ids));
+        let mut is_answered = ask(&Vec::from_iter(self.last_copies()));
+        let mut left = BTreeMap::<_, Vec<_>>::new();
+        for choice in eviction::choose(self.candidates(&self.datafiles().0), 0, u64::MAX, u64::MAX)
+        {
+            left.entry(choice.0.datafile()).or_default().push(choice);
+        }
+        let mut all = Evicted::default();
+        while is_answered && !left.is_empty() {
+            let page = std::iter::from_fn(|| left.pop_first()).take(last_copies::PAGE);
+            let (ids, chosen): (Vec<_>, Vec<_>) = page.unzip();
+            is_answered = ask(&ids);
+            let _evicting = self.evicting.lock();
+            let evicted = self.evict(chosen.concat());
+            all.datafiles += evicted.datafiles;
+            all.bytes += evicted.bytes;
+            all.kept.extend(evicted.kept);
+        }
+        all.kept
+            .extend((!left.is_empty()).then(|| status::UNCONFIRMED.to_owned()));
+        all.kept.dedup();
+        all
     }
 
     /// Returns why writes fail for lack of local space, or `None` if they succeed.
@@ -509,11 +541,7 @@ impl Cache {
             };
         }
         while self.read_cache().is_some_and(ReadCache::load_next) {}
-        if let Some(last_copies) = self.last_copies.get() {
-            let copies = self.candidates(&self.datafiles().0);
-            last_copies.ask_anew(copies.iter().map(|copy| copy.key.datafile()).collect());
-        }
-        let mut evicted = self.evict_unpinned(|_| true, u64::MAX);
+        let mut evicted = self.evict_page_by_page();
         self.enforce_limit();
         let status = self.status();
         let mut kept = std::mem::take(&mut evicted.kept);
@@ -551,8 +579,9 @@ impl Cache {
     /// disk needs.
     fn evict(&self, chosen: Vec<(LocalCopy, Extent)>) -> Evicted {
         let ids: Vec<_> = chosen.iter().map(|(copy, _)| copy.datafile()).collect();
+        let for_full_disk = self.is_disk_nearly_full();
         let judged = match self.last_copies.get() {
-            Some(last_copies) => last_copies.judge(&ids),
+            Some(last_copies) => last_copies.judge(&ids, for_full_disk),
             None => vec![ClusterCopy::Readable; ids.len()],
         };
         let (confirmed, unconfirmed): (Vec<_>, Vec<_>) = chosen
@@ -563,7 +592,7 @@ impl Cache {
         let mut forced = 0;
         let for_disk = unconfirmed
             .iter()
-            .take_while(|_| self.is_disk_nearly_full());
+            .take_while(|_| for_full_disk && self.is_disk_nearly_full());
         let all = confirmed.iter().chain(for_disk.inspect(|_| forced += 1));
         let mut evicted = self.remove(all.map(|(choice, _)| *choice));
         if forced > 0 {

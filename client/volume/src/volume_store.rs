@@ -335,6 +335,11 @@ impl VolumeStore {
         Box::pin(async move { fetcher.warm(datafile, range).await })
     }
 
+    /// See [`Cache::awaits_metad`].
+    pub(crate) fn cache_awaits_metad(&self) -> bool {
+        self.cache.awaits_metad()
+    }
+
     /// Returns the store on the local disk.
     pub const fn local(&self) -> &Arc<LocalStore> {
         &self.local

@@ -1,6 +1,7 @@
 //! Serves reads from the read cache, and fills it within the limit.
 
 use super::Cache;
+use super::eviction::high_water;
 use crate::store::usage::Usage;
 use qsfs_fs::store_api::DataExtent;
 use qsfs_zstor::id::DatafileId;
@@ -28,19 +29,35 @@ impl Cache {
         self.keep_with(datafile, offset, bytes, &Usage::new());
     }
 
+    /// Whether an answer of metad is on its way that may permit an eviction. Reads do not wait for it.
+    pub(crate) fn awaits_metad(&self) -> bool {
+        self.last_copies.get().is_some_and(|last| last.is_late())
+    }
+
     /// As [`Self::keep`], for bytes that have this usage.
     fn keep_with(&self, datafile: DatafileId, offset: u64, bytes: &[u8], usage: &Usage) {
         let Some(read_cache) = self.read_cache() else {
             return;
         };
         let needed = bytes.len() as u64;
-        let fits = || read_cache.bytes() + needed <= self.read_room_bytes.load(Ordering::Relaxed);
-        if !fits() && !self.is_deferred() {
+        let fits = |extra_bytes: u64| {
+            read_cache.bytes() + needed
+                <= self
+                    .read_room_bytes
+                    .load(Ordering::Relaxed)
+                    .saturating_add(extra_bytes)
+        };
+        if !fits(0) && !self.is_deferred() && !self.awaits_metad() {
             let limit_bytes = self.limit_bytes.min(self.room_on_disk());
             // Lower the limit by enough that the bytes fit below its high water mark.
             self.shrink(limit_bytes.saturating_sub(2 * needed));
         }
-        if fits() {
+        // The room above the high water mark takes what is fetched until metad permits the eviction.
+        let above_high_water = || {
+            let limit_bytes = self.limit_bytes.min(self.room_on_disk());
+            limit_bytes - high_water(limit_bytes)
+        };
+        if fits(0) || (self.awaits_metad() && fits(above_high_water())) {
             read_cache.put_with(datafile, offset, bytes, usage);
         }
     }

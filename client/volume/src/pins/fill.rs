@@ -7,6 +7,7 @@ use qsfs_fs::store_api::{DataExtent, StoreError};
 use qsfs_zstor::id::DatafileId;
 use std::ops::{ControlFlow, Range};
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 use tokio::sync::Semaphore;
 
 /// One request covers what is missing of an aligned block of this size, which is the size of a chunk.
@@ -17,6 +18,9 @@ const REQUESTS_MAX: usize = 64;
 /// How often data is offered to the cache, because concurrent requests can take the room that was made for it. The
 /// later attempts find the data in memory.
 const ATTEMPTS_MAX: u32 = 3;
+/// How long a request waits for room that depends on a late answer of metad, and how often it looks.
+const ROOM_WAIT_MAX: Duration = Duration::from_secs(120);
+const ROOM_LOOK_EVERY: Duration = Duration::from_millis(100);
 
 /// Why data has not become local.
 #[derive(Debug, thiserror::Error)]
@@ -131,11 +135,20 @@ impl Filler {
         if self.has(*datafile, range.clone()).await {
             return Ok(());
         }
-        for _ in 0..ATTEMPTS_MAX {
+        let mut refused_at = None;
+        let mut attempts = 0;
+        while attempts < ATTEMPTS_MAX {
             self.store.warm(*datafile, range.clone()).await?;
             // Only the first byte is checked, because the range has gaps that the cache need not keep.
             if self.has(*datafile, range.start..range.start + 1).await {
                 return Ok(());
+            }
+            let since = *refused_at.get_or_insert_with(Instant::now);
+            let is_room_coming =
+                || self.store.cache_awaits_metad() && since.elapsed() < ROOM_WAIT_MAX;
+            attempts += u32::from(!is_room_coming());
+            while is_room_coming() {
+                tokio::time::sleep(ROOM_LOOK_EVERY).await;
             }
         }
         Err(FillError::NoRoom)

@@ -218,3 +218,118 @@ fn an_unreadable_part_of_a_state_directory_does_not_count_as_empty() {
     make_unreadable(dir.aside());
     assert!(crate::unpushed_epochs::kept_aside(&media, &dir).is_err());
 }
+
+/// A reader took a record that a recovery had lost for a released one, and evicted the last copy.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_reader_keeps_data_without_a_record_until_no_file_uses_it() {
+    for is_fetched in [true, false] {
+        let cluster = FakeCluster::new("2+1", 0, 1);
+        let temp = tempfile::tempdir().unwrap();
+        let dir = temp.path().join("a");
+        let session = begin(&cluster, &dir).await;
+        store(&session, "a", 1).await;
+        if is_fetched {
+            session.evict_all();
+        }
+        kill(session).await;
+        let other = || SessionParts {
+            takeover: true,
+            ..parts(&cluster, &temp.path().join("b"), 2)
+        };
+        let writer = Session::begin(other()).await.unwrap();
+        store(&writer, "b", 2).await;
+        kill(writer).await;
+        let follow = || SessionParts {
+            read_only: true,
+            ..parts(&cluster, &dir, 1)
+        };
+        let reader = Session::begin(follow()).await.unwrap();
+        check_files(&reader, &[("a", 1)]).await;
+        reader.stop().await;
+        kill(reader).await;
+
+        cluster.recover_without_first_datafile();
+        // The other writer cannot give the record back, and the reader has nothing else to verify.
+        std::fs::remove_dir_all(temp.path().join("b")).unwrap();
+        std::fs::write(dir.join("verified"), u64::MAX.to_string()).unwrap();
+        let reader = Session::begin(follow()).await.unwrap();
+        let evicted = reader.evict_all();
+        assert!(
+            evicted
+                .kept_in_doubt()
+                .unwrap()
+                .contains("the cluster cannot read")
+        );
+        check_files(&reader, &[("a", 1)]).await;
+
+        let writer = Session::begin(other()).await.unwrap();
+        writer
+            .filesystem
+            .unlink(Ino::ROOT, b"a", Caller::current())
+            .unwrap();
+        until("the unused copy is dropped", async || {
+            sync(&writer).await.unwrap();
+            reader.follow_now().await.unwrap();
+            reader
+                .cache()
+                .tidy(reader.filesystem.namespace(), &CancellationToken::new());
+            reader.cache().status().read_cache.last_copy_bytes == 0
+        })
+        .await;
+    }
+}
+
+/// On a slow link, the recheck of the last copies was always running when an eviction wanted to ask, and the cache
+/// stayed above its limit.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn late_answers_bring_the_cache_back_to_its_limit() {
+    let cluster = FakeCluster::new("2+1", 0, 1);
+    let temp = tempfile::tempdir().unwrap();
+    let session = Session::begin(limited(&cluster, temp.path()))
+        .await
+        .unwrap();
+    store(&session, "lost", 1).await;
+    lose_all(&cluster);
+    session.evict_all();
+    let last_bytes = copy_bytes(&session);
+    let cache = session.cache();
+    cache.defer_eviction();
+    for seed in 2..7 {
+        store(&session, &format!("later-{seed}"), seed).await;
+    }
+    assert!(copy_bytes(&session) - last_bytes > LIMIT_BYTES);
+    let gate = Arc::clone(&cluster.0.lock().records_gate);
+    until("the cache is within its limit", async || {
+        // No answer arrives while an eviction could wait for it.
+        let _closed = gate.write().await;
+        cache.tidy(session.filesystem.namespace(), &CancellationToken::new());
+        cache.resume_eviction();
+        cache.enforce_limit();
+        cache.defer_eviction();
+        copy_bytes(&session) - last_bytes < LIMIT_BYTES
+    })
+    .await;
+    check_files(&session, &[("lost", 1)]).await;
+    session.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_ordered_eviction_covers_more_datafiles_than_one_question() {
+    let cluster = FakeCluster::new("2+1", 0, 1);
+    let temp = tempfile::tempdir().unwrap();
+    let session = begin(&cluster, temp.path()).await;
+    store(&session, "lost", 1).await;
+    lose_all(&cluster);
+    let last_bytes = copy_bytes(&session);
+    for id in 1..=2 * u64::from(crate::cluster::RECORDS_PAGE) {
+        session.cache().keep(DatafileId(id), 0, &[1; 4096]);
+    }
+    assert!(copy_bytes(&session) > last_bytes);
+    session.evict_all();
+    assert_eq!(copy_bytes(&session), last_bytes);
+    assert_eq!(
+        session.cache().status().read_cache.last_copy_bytes,
+        last_bytes
+    );
+    session.stop().await;
+}
