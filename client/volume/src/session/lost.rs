@@ -72,8 +72,10 @@ impl LostContents {
         if self.files.len() == FILES_MAX {
             text.push_str(" and perhaps others");
         }
-        text.push_str(". If the machine that wrote them still has its cache, mount the volume there for writing. Otherwise \
-             restore or remove these files");
+        text.push_str(
+            ". If the machine that wrote them still has its cache, mount the volume there for writing. Otherwise \
+             restore or remove these files",
+        );
         Some(text)
     }
 }
