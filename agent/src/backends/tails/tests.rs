@@ -152,7 +152,7 @@ fn an_ssd_that_fails_in_use_is_left_at_once() {
     fs::remove_dir_all(disks.path("ssd")).unwrap();
     assert!(append(&tails, 2, 1).is_err());
     assert_eq!(
-        ask(&tails, 2, ReplicaAction::Read(0)),
+        ask(&tails, 2, ReplicaAction::Fence),
         Err(ReplicaError::absent(&disks.path("ssd")))
     );
     begin(&tails, 3);

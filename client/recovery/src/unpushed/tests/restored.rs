@@ -96,7 +96,7 @@ async fn files_whose_records_a_recovery_has_lost_are_exported() {
     };
     let taker = Session::begin(taker).await.unwrap();
     write(&taker, "theirs", b"x");
-    sync(&taker).await.unwrap();
+    taker.sync(soon(), true, &|_| {}).await.unwrap();
     let reader = SessionParts {
         read_only: true,
         ..parts(&cluster, &dir, 1)
