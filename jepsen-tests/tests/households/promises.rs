@@ -9,6 +9,8 @@ use qsfs_metad_state::internal::{safe_state, safe_state_updates};
 use qsfs_metad_state::testing::VOLUME;
 use qsfs_proto::api::Mutation;
 use qsfs_proto::internal::SurvivingState;
+use qsfs_zstor::id::Stream;
+use qsfs_zstor::record::ShardState;
 use rand::Rng;
 
 impl Household {
@@ -93,8 +95,15 @@ impl Household {
         let mut lacking = self.disks.needed_by(number);
         lacking.retain(|id| {
             !state.record(VOLUME, *id).unwrap().is_some_and(|record| {
+                // A takeover does not go back for contents whose damage was reported.
+                let damaged = record.shards.iter().filter(|shard| {
+                    record.stream == Stream::Data
+                        && shard.state == ShardState::Corrupt
+                        && left.has(shard.backend)
+                });
                 state.is_present(&record).unwrap()
-                    && self.disks.shards_on(&record, left).len() >= record.geometry.data()
+                    && self.disks.shards_on(&record, left).len() + damaged.count()
+                        >= record.geometry.data()
             })
         });
         if outcome.is_err()

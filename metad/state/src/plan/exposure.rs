@@ -82,7 +82,7 @@ impl<'a> StripeCopies<'a> {
     }
 
     /// Adds the damaged shards of a record with contents. Without a journal, no later state mounts.
-    fn with_damaged(mut self, record: &EncodingRecord, sites: &'a SiteMap) -> Self {
+    pub(super) fn with_damaged(mut self, record: &EncodingRecord, sites: &'a SiteMap) -> Self {
         for (index, shard) in (0..).zip(&record.shards) {
             if record.stream == Stream::Data && shard.state != ShardState::Stored {
                 self.copies
@@ -99,6 +99,21 @@ impl<'a> StripeCopies<'a> {
             copies: Vec::new(),
         }
         .with(Some(tombstone), sites)
+    }
+
+    /// Like [`Self::of_tombstone`], with the damaged shards that are kept. An abandoned push has no others.
+    pub(super) fn of_tombstone_with_damaged(tombstone: &Tombstone, sites: &'a SiteMap) -> Self {
+        let mut all = Self::of_tombstone(tombstone, sites);
+        if !all.copies.is_empty() {
+            all = all.with_damaged(&tombstone.record, sites);
+            all.copies.retain(|(shard, backend)| {
+                tombstone
+                    .places
+                    .get(&(backend.id, *shard))
+                    .is_some_and(|due| !due.ordered)
+            });
+        }
+        all
     }
 
     /// Adds the former copies of shards that have moved.

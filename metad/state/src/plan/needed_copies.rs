@@ -51,7 +51,7 @@ pub(super) fn need_for<K: Kv>(
     else {
         return Ok(CopyNeed::None);
     };
-    let kept = StripeCopies::of_tombstone(tombstone, sites);
+    let kept = StripeCopies::of_tombstone_with_damaged(tombstone, sites);
     let helps_after =
         |loss: &NamedLoss| !loss.hits(backend) && kept.are_readable_after(loss, |_| true);
     let Some(record) = state.record(place.volume, place.datafile)? else {

@@ -98,19 +98,25 @@ pub(super) fn found_states<'a, K: Kv>(
     Ok(index.found_states.entry(id).or_default())
 }
 
+/// Returns the copies of a released datafile that count for each [`SearchGoal`].
 fn copies_of<'a, K: Kv>(
     state: &State<K>,
     index: &'a Index,
     (id, datafile): (VolumeId, DatafileId),
-) -> Result<Option<StripeCopies<'a>>, KvError> {
+) -> Result<Option<[StripeCopies<'a>; 2]>, KvError> {
     let sites = index.sites();
     Ok(match state.record(id, datafile)? {
-        Some(held) => Some(
-            StripeCopies::of_record(&held, sites).with(state.tombstone_of(&held)?.as_ref(), sites),
-        ),
-        None => state
-            .last_stripe(id, datafile)?
-            .map(|tombstone| StripeCopies::of_tombstone(&tombstone, sites)),
+        Some(held) => {
+            let intact = StripeCopies::of_record(&held, sites)
+                .with(state.tombstone_of(&held)?.as_ref(), sites);
+            Some([intact.clone(), intact.with_damaged(&held, sites)])
+        }
+        None => state.last_stripe(id, datafile)?.map(|tombstone| {
+            [
+                StripeCopies::of_tombstone(&tombstone, sites),
+                StripeCopies::of_tombstone_with_damaged(&tombstone, sites),
+            ]
+        }),
     })
 }
 
@@ -198,11 +204,10 @@ fn search<K: Kv>(
             released.insert((id, datafile));
             all_released.insert((id, datafile));
             let copies = copies_of(state, index, (id, datafile))?;
-            for (loss, _, lacking) in &mut open {
-                if !copies
-                    .as_ref()
-                    .is_some_and(|copies| copies.survive(loss, &volume.policy, is_intact))
-                {
+            for (loss, goal, lacking) in &mut open {
+                if !copies.as_ref().is_some_and(|copies| {
+                    copies[*goal as usize].survive(loss, &volume.policy, is_intact)
+                }) {
                     lacking.insert((id, datafile));
                 }
             }

@@ -192,9 +192,10 @@ pub(super) fn revive<K: Kv>(
     let mut record = tombstone.record.clone();
     record.version += 1;
     for (index, shard) in (0..).zip(&mut record.shards) {
-        if !tombstone
-            .kept_copies()
-            .any(|kept| kept == (shard.backend, index))
+        if shard.state == ShardState::Stored
+            && !tombstone
+                .kept_copies()
+                .any(|kept| kept == (shard.backend, index))
         {
             shard.state = ShardState::Missing;
         }

@@ -425,6 +425,35 @@ fn damaged_contents_end_the_promise_but_do_not_set_a_takeover_back() {
     );
 }
 
+/// When the damaged datafile was released, the takeover went back for it after all.
+#[test]
+fn damaged_contents_that_are_released_do_not_set_a_takeover_back() {
+    let (mut world, _) = compacted_at_one_home(2);
+    world.commit(1_002, &AT_BOTH);
+    world.checkpoint(1_003, &AT_BOTH, [1_000, 1_001]);
+    let last_ms = world.cluster.now_ms;
+    world.mutate(Mutation::ReportShards {
+        reports: vec![ShardReport {
+            volume: VOLUME,
+            datafile: DatafileId(1_002),
+            shard: 2,
+            backend: BackendId(3),
+            state: ShardState::Corrupt,
+            by_scrub: true,
+        }],
+    });
+    world.checkpoint(1_004, &ONLY_AT_LOC1, [1_002]);
+    world.skip(2 * HOUR_MS);
+    let left = world.safe_state().unwrap().after_loss.remove(0);
+    assert_eq!(left.time_ms, last_ms);
+    world.mutate(Mutation::FallBack {
+        volume: VOLUME,
+        position: left.position,
+        missing: Vec::new(),
+    });
+    assert_eq!(world.places(1_002), AT_BOTH);
+}
+
 fn with_stopgaps() -> World {
     let mut world = World::new();
     world.commit(1, &AT_BOTH);
