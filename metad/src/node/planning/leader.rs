@@ -22,6 +22,7 @@ use crate::state_machine::{StateMachine, StateMachineError};
 use qsfs_metad_state::internal::safe_state_updates;
 use qsfs_proto::api::{AgentOrder, Mutation, RepairChange};
 use qsfs_proto::ticks::round_up;
+use qsfs_zstor::id::VolumeId;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep_until};
@@ -266,11 +267,16 @@ async fn plan_once(
     }
     proposals.extend(enable_repair_controls(consensus)?);
     let holds_deletions = copies::is_any_silent(consensus, network);
+    let near_limit = if holds_deletions {
+        volumes_near_limit(consensus)?
+    } else {
+        Vec::new()
+    };
     memory.with_term(|term| {
         term.plan = planned;
         let mut decisions = std::mem::take(&mut term.plan.decisions);
         if holds_deletions {
-            decisions.retain_mut(|decision| keep_urgent_deletions(term, decision));
+            decisions.retain_mut(|decision| keep_urgent_deletions(term, &near_limit, decision));
         }
         for decision in decisions {
             if let Some(command) = execute(term, decision, now_ms) {
@@ -292,9 +298,29 @@ async fn plan_once(
     Ok(wake_at_ms)
 }
 
-/// Removes the new deletions from a decision, except on backends that are short of space. Returns whether anything is
-/// left to do.
-fn keep_urgent_deletions(term: &LeaderTerm, decision: &mut Decision) -> bool {
+/// The volumes that have less than a quarter of their storage limit left.
+fn volumes_near_limit(consensus: &Consensus) -> Result<Vec<VolumeId>, KvError> {
+    consensus.machine().read(|state| {
+        let mut near = Vec::new();
+        for volume in state.volumes()? {
+            if state
+                .volume_storage(volume.id)?
+                .is_some_and(|storage| storage.free_bytes < storage.piece_bytes_max / 4)
+            {
+                near.push(volume.id);
+            }
+        }
+        Ok(near)
+    })
+}
+
+/// Removes the new deletions from a decision, except for backends and volumes that are short of space. Returns whether
+/// anything is left to do.
+fn keep_urgent_deletions(
+    term: &LeaderTerm,
+    near_limit: &[VolumeId],
+    decision: &mut Decision,
+) -> bool {
     let Decision::OrderDeletes(places) = decision else {
         return true;
     };
@@ -304,6 +330,7 @@ fn keep_urgent_deletions(term: &LeaderTerm, decision: &mut Decision) -> bool {
         backend
             .zip(facts)
             .is_some_and(|(backend, facts)| is_short(backend, facts))
+            || near_limit.contains(&place.volume)
     });
     !places.is_empty()
 }
