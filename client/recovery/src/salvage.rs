@@ -22,6 +22,7 @@ use qsfs_proto::api::{Head, Volume};
 use qsfs_shards::stripes::FoundStripe;
 use qsfs_shards::{ShardClients, ShardsError, StoredObject};
 use qsfs_volume::error::MountError;
+use qsfs_volume::internal::is_unique;
 use qsfs_volume::recover::replay::{MetaDatafile, load_checkpoint, visit};
 use qsfs_zstor::id::{DatafileId, Epoch, Stream};
 use qsfs_zstor::key::VolumeKey;
@@ -477,6 +478,14 @@ pub(crate) async fn choose<'a>(
         .iter()
         .find(|one| one.stripe.ids().epoch <= epoch)
         .copied();
+    // A writer pushes its last copy again under a later epoch. With a random id, that is the same datafile.
+    if !usual.is_some_and(|one| one.readable)
+        && let Some(again) = versions
+            .iter()
+            .find(|one| one.readable && is_unique(one.stripe.ids().datafile))
+    {
+        return Some(again);
+    }
     let Some(extent) = extent.filter(|_| usual.is_none_or(|one| one.stripe.ids().epoch != epoch))
     else {
         return usual;

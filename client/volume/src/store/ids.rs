@@ -24,7 +24,7 @@ pub(super) fn first_id_after(last: DatafileId) -> DatafileId {
 }
 
 /// Whether this id means the same bytes in every history of the volume.
-pub(crate) const fn is_unique(id: DatafileId) -> bool {
+pub const fn is_unique(id: DatafileId) -> bool {
     id.0 >= RANDOM_IDS_FROM
 }
 
