@@ -2,7 +2,9 @@
 
 pub use crate::backends::hosted::{BackendMarker, MARKER_FILE, PIECES_DIR, TAILS_DIR, is_vacant};
 pub use crate::backends::returning::is_free_backend;
-pub use crate::backends::tails_dir::{TAILS_ROOT, could_keep_tails_on_ssd, missing_tails};
+pub use crate::backends::tails_dir::{
+    TAILS_ROOT, could_keep_tails_on_ssd, keeps_tails_in, missing_tails,
+};
 pub use crate::config::{backend_capacity, has_backend};
 pub use crate::join::{PendingJoin, begin_join};
 pub use crate::maintenance::{InvalidTimeOfDay, MaintenanceTime};

@@ -4,7 +4,7 @@ use anyhow::{Context as _, ensure};
 use clap::Args;
 use qsfs_admin::internal::ParseError;
 use qsfs_agent::control::{self, AgentChange};
-use qsfs_agent::internal::{MaintenanceTime, PendingJoin, TAILS_ROOT};
+use qsfs_agent::internal::{MaintenanceTime, PendingJoin, TAILS_ROOT, keeps_tails_in};
 use std::fs::DirBuilder;
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, lchown};
@@ -53,6 +53,18 @@ impl QuietArguments {
 
     fn tails_dir(&self) -> Option<&Path> {
         self.tails.as_ref()?.0.as_deref()
+    }
+
+    /// Leaves out a directory for tails that the agent has already. A container repeats its set-up at every start,
+    /// which must not create that directory on the bare mount point of an absent SSD.
+    pub(crate) fn without_known_tails(mut self, data: &Path) -> Self {
+        if self
+            .tails_dir()
+            .is_some_and(|dir| keeps_tails_in(data, dir))
+        {
+            self.tails = None;
+        }
+        self
     }
 
     /// Refuses a directory that does not exist, because its disk may not be mounted.

@@ -28,6 +28,12 @@ fn rotates(device: &DirectoryDevice) -> Option<bool> {
     first.filter(|_| all.all(|other| other == first))
 }
 
+/// Whether the agent with this data directory is already set to keep its tails in `dir`.
+pub fn keeps_tails_in(data: &Path, dir: &Path) -> bool {
+    let config = AgentDir::read(data).ok().flatten();
+    config.is_some_and(|config| config.tails == Some(dir.join(TAILS_ROOT)))
+}
+
 /// Whether the agent with this data directory keeps tails on spinning disks although that directory is on an SSD.
 pub fn could_keep_tails_on_ssd(data: &Path) -> bool {
     let config = AgentDir::read(data).ok().flatten();

@@ -169,17 +169,18 @@ impl Setup {
 
     /// Tells the agent where to keep tails, and when to wake its disks.
     async fn set_quiet(&self) -> anyhow::Result<()> {
-        if !self.quiet.is_given() {
+        let quiet = self
+            .quiet
+            .clone()
+            .without_known_tails(&self.machine.agent_dir());
+        if !quiet.is_given() {
             return Ok(());
         }
         let deadline = Instant::now() + BACKENDS_DEADLINE;
         while self.machine.check(Service::Agent).await.is_err() && Instant::now() < deadline {
             sleep(LOOK_EVERY).await;
         }
-        let plan = self
-            .quiet
-            .ask_agent(&self.machine.agent_dir(), true)
-            .await?;
+        let plan = quiet.ask_agent(&self.machine.agent_dir(), true).await?;
         print_plan(&plan, true)
     }
 
