@@ -11,8 +11,9 @@ use std::path::Path;
 const XATTR_BYTES_MAX: usize = 64 << 10;
 /// The extended attribute of a directory that a move is filling.
 pub(super) const UNFINISHED: &str = "user.qsfs.move";
-/// Extended attributes with these prefixes describe the filesystem, and not the file.
-const LOCAL_XATTRS: [&str; 2] = ["btrfs.", "security.selinux"];
+/// Extended attributes with these prefixes describe the filesystem, and not the file. NFSv4 shows every mode as an
+/// ACL in a format of its own.
+const LOCAL_XATTRS: [&str; 3] = ["btrfs.", "security.selinux", "system.nfs4_"];
 const ACCESS_ACL: &[u8] = b"system.posix_acl_access";
 const DEFAULT_ACL: &[u8] = b"system.posix_acl_default";
 /// The bits of a mode that let the group and all others list and enter a directory.

@@ -46,15 +46,22 @@ pub(super) fn create(source: &Path, destination: &Path) -> anyhow::Result<()> {
         && !destination
             .ancestors()
             .chain([source])
-            .any(|dir| dir.exists() && is_private(dir))
+            .any(|dir| is_as_private(dir, parent))
     {
         notice(&printable(&format!(
-            "{} is private, but {} is not; as after `mv`, only their own rights protect the files there",
+            "{} admits fewer users than {}; as after `mv`, only their own rights protect the files there",
             parent.display(),
             destination.display()
         )));
     }
     Ok(())
+}
+
+fn is_as_private(dir: &Path, model: &Path) -> bool {
+    let is_more_open = model
+        .metadata()
+        .and_then(|original| attributes::is_more_open(model, &original, dir));
+    matches!(is_more_open, Ok(false))
 }
 
 fn is_private(dir: &Path) -> bool {
