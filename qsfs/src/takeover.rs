@@ -325,7 +325,8 @@ async fn wait_for_mount(
         if Instant::now() > deadline {
             bail!(
                 "{} is not writable yet, but the takeover continues. The former writer may still be pushing, which \
-                 `qsfs status` shows; otherwise see the log of the mount",
+                 `qsfs status` shows; otherwise see the log of the mount. If that reports damage, run `qsfs scrub \
+                 start`, and then `qsfs takeover --state safe`",
                 dir.display()
             );
         }

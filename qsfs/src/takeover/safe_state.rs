@@ -67,6 +67,8 @@ impl LostDisks {
             Some(format!(
                 "\nWarning: {} continues from its state of {}, the newest that has reached the remaining disks.\n\
                  The {} pushed since are set aside, and later changes stay only with their writer.\n\
+                 These disks may have such later changes too, and then delete them: first run `qsfs extract`.\n\
+                 Afterwards, restart all standbys, gateways and mounts without --home.\n\
                  If the other disks return soon, wait, or add `--state newest`",
                 volume.name,
                 format_utc(state.time_ms),
@@ -163,7 +165,7 @@ pub(super) async fn discard_newer(
     let plan = format!(
         "discard what takeovers have set aside of {}\n\
          The files that only those states have are deleted for good. Retention keeps only what can be read now.\n\
-         Many of them may still be readable: first mount the state that `qsfs status` names, and copy what you need",
+         Many of them may still be readable: first mount those states of `qsfs history`, and copy what you need",
         names.join(", ")
     );
     print_plan(&plan, apply)

@@ -59,6 +59,9 @@ pub(super) fn find<K: Kv>(state: &State<K>, volume: &Volume) -> Result<Vec<Findi
             Some(status) if status.epoch < rollback_epoch.0 => {
                 ". What a later rollback has undone is kept with it; see `qsfs history`"
             }
+            Some(status) if status.epoch > aside.epoch.next().0 => {
+                ". Later takeovers have set further states aside; see `qsfs history`"
+            }
             _ => "",
         };
         let text = format!(
