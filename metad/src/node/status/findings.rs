@@ -203,7 +203,7 @@ fn check_backends(inputs: &StatusInputs<'_>, found: &mut Vec<Finding>) {
     }
 }
 
-fn check_volume(volume: &VolumeInputs, found: &mut Vec<Finding>) {
+fn check_datafiles(volume: &VolumeInputs, found: &mut Vec<Finding>) {
     let status = &volume.status;
     let name = &status.name;
     // The counts include the datafiles that only retained states need, and the total does not.
@@ -254,6 +254,12 @@ fn check_volume(volume: &VolumeInputs, found: &mut Vec<Finding>) {
         let text = format!("{datafiles} are below the policy {policy}: {what}");
         found.push(Finding::new(FindingKind::PolicyBelow, name, severity, text));
     }
+}
+
+fn check_volume(volume: &VolumeInputs, found: &mut Vec<Finding>) {
+    let status = &volume.status;
+    let name = &status.name;
+    check_datafiles(volume, found);
     let late_s = volume.push_interval_ms / 1_000 + PUSH_TIME_S;
     if status.at_risk_age_s > late_s {
         let age = units::seconds(status.at_risk_age_s);
