@@ -479,10 +479,13 @@ pub(crate) async fn choose<'a>(
         .find(|one| one.stripe.ids().epoch <= epoch)
         .copied();
     // A writer pushes its last copy again under a later epoch. With a random id, that is the same datafile.
+    // After a takeover, a shorter version may have only its beginning.
+    let size = |one: &FoundStripe| one.record.as_ref().map(|record| record.plain_bytes);
     if !usual.is_some_and(|one| one.readable)
         && let Some(again) = versions
             .iter()
             .find(|one| one.readable && is_unique(one.stripe.ids().datafile))
+        && size(again) >= usual.and_then(size)
     {
         return Some(again);
     }

@@ -41,7 +41,7 @@ impl Service {
                 if let Some(record) = state.record(volume, *datafile)?
                     && state.is_in_view(view, &record)?
                 {
-                    found.push(record);
+                    found.push(state.version_in_view(view, record)?);
                 }
             }
             Ok(found)
@@ -67,7 +67,7 @@ impl Service {
                         && stream.is_none_or(|stream| stream == record.stream)
                         && state.is_in_view(view, &record)?
                     {
-                        found.push(record);
+                        found.push(state.version_in_view(view, record)?);
                     }
                 }
                 Ok(is_full)

@@ -22,8 +22,9 @@ pub(super) enum CopyNeed {
     EarlierState,
     /// Its datafile belongs to the safe state or to the present.
     SafeState,
-    /// A repair is about to take it back. Deleting it would only make room for the same bytes.
-    Repair,
+    /// A repair is about to take it back. Deleting it would only make room for the same bytes. The only version that
+    /// a set-aside state has of a datafile is kept as firmly.
+    Always,
 }
 
 impl CopyNeed {
@@ -33,7 +34,7 @@ impl CopyNeed {
             Self::None => Some(Self::SavesUpload),
             Self::SavesUpload => Some(Self::EarlierState),
             Self::EarlierState => Some(Self::SafeState),
-            Self::SafeState | Self::Repair => None,
+            Self::SafeState | Self::Always => None,
         }
     }
 }
@@ -71,6 +72,9 @@ pub(super) fn need_for<K: Kv>(
             },
         );
     };
+    if tombstone.record.epoch < record.epoch && state.set_aside_state(volume.id)?.is_some() {
+        return Ok(CopyNeed::Always);
+    }
     let current = StripeCopies::of_record(&record, sites);
     let mut losses = NamedLoss::all(&volume.policy, sites);
     losses.retain(|loss| !loss.hits(backend) && !current.survive(loss, &volume.policy, answers));
@@ -94,7 +98,7 @@ pub(super) fn need_for<K: Kv>(
             .iter()
             .any(|loss| successor.is_none_or(|successor| loss.hits(successor)))
         {
-            true if index.is_queued(name) => CopyNeed::Repair,
+            true if index.is_queued(name) => CopyNeed::Always,
             true => CopyNeed::SafeState,
             false if !index.is_healthy(name) && successor.is_some_and(answers) => {
                 CopyNeed::SavesUpload

@@ -108,6 +108,9 @@ pub(super) fn commit<K: Kv>(
         match state.record(id, record.datafile)? {
             // It was committed before, but the client lost the answer and its sequence number.
             Some(known) if known.salt == record.salt && state.is_present(&known)? => {}
+            Some(held) if retention::fallback::take_from_tail(state, &held, record, now_ms)? => {
+                entry.added.push((record.datafile, record.plain_bytes));
+            }
             Some(_) => {
                 return Err(MetadError::Exists(format!("datafile {}", record.datafile)).into());
             }

@@ -170,32 +170,60 @@ fn unchanged_data_does_not_cross_the_line_after_an_outage() {
     assert_second_home_has(&household, &photos, "after the outage");
 }
 
-/// The takeover dropped a file that was only in the tail when the second home went off.
+/// Pushes a photo while the second home is off. The main home is lost when that home has the metadata, but no shards.
+fn take_over_without(household: &mut Household, photo: u64) {
+    household.run(Ams, "heal pause").ok();
+    household.power_off(Par);
+    household.wait_for_backends(Par, ABSENT);
+    ALBUM.add(&household.mount(), photo);
+    household.push();
+    household.power_on(Par, 100.0);
+    household.wait_for_backends(Par, &["up"]);
+    household.wait_for_metad_nodes();
+    let path = household
+        .machine(Par)
+        .mount()
+        .join(format!("photo-{photo}"));
+    wait_for("the second home to follow", || {
+        holds(path.exists(), "not yet")
+    });
+    household.power_off(Ams);
+    household.run(Par, "takeover --data @/data --apply").ok();
+}
+
+/// The takeover dropped a file that was only in the tail when the second home went off. Later it kept that file, but
+/// could not push it, because the state that was set aside had its datafile.
 #[test]
 fn a_takeover_keeps_the_tail_of_the_safe_state_and_sets_the_rest_aside() {
     let Some(mut household) = Household::start(HomeLayout::Two) else {
         return;
     };
     fill(&household, 1, 1);
-    household.run(Ams, "heal pause").ok();
-    fs::write(household.mount().join("note"), "unpushed").unwrap();
-    let mount = household.machine(Par).mount();
-    let has_note = || fs::read(mount.join("note")).is_ok_and(|text| text == b"unpushed");
-    wait_for("the tail", || holds(has_note(), "the note is missing"));
-    household.power_off(Par);
-    household.wait_for_backends(Par, ABSENT);
     ALBUM.add(&household.mount(), 2);
-    household.push();
-    household.power_on(Par, 100.0);
-    household.wait_for_backends(Par, &["up"]);
-    wait_for("the second home to follow", || {
-        holds(mount.join("photo-2").exists(), "not yet")
+    wait_for("the tail at the second home", || {
+        let (found, printed) = household.extract(&household.freeze(), Ams, &ALBUM, "");
+        holds(found.complete.contains(&2), printed)
     });
-    household.power_off(Ams);
+    take_over_without(&mut household, 3);
+    assert_eq!(
+        ALBUM.read(&household.machine(Par).mount()).complete,
+        [1, 2].into()
+    );
+    household
+        .run(Par, "sync @-mount --allow-degraded --timeout 60s")
+        .ok();
+    assert_second_home_has(&household, &[1, 2].into(), "after the push");
 
-    household.run(Par, "takeover --data @/data --apply").ok();
-    assert!(has_note());
-    assert_eq!(ALBUM.read(&mount).complete, [1].into());
+    household.power_on(Ams, 100.0);
+    household.wait_for_backends(Ams, &["up"]);
+    sleep(BEYOND_TIMERS / 2);
+    let newer = household.machine(Par).dir().join("newer");
+    fs::create_dir(&newer).unwrap();
+    household
+        .run(Par, "mount photos@1 @/newer --kit ~/photos.kit")
+        .ok();
+    assert_eq!(ALBUM.read(&newer).complete, [1, 2, 3].into());
+    household.run(Par, "umount @/newer").ok();
     assert!(
         household
             .run(Par, "status")

@@ -161,6 +161,19 @@ impl Household {
         );
     }
 
+    /// Waits until every metadata node takes the log of the leader again.
+    pub(super) fn wait_for_metad_nodes(&self) {
+        wait_for("the metadata nodes", || {
+            let text = self.run(Ams, "metad members --json").stdout;
+            let json: Value = serde_json::from_str(&text).map_err(|_| &text)?;
+            let members = json["members"].as_array();
+            holds(
+                members.is_some_and(|all| all.iter().all(|member| member["healthy"] == true)),
+                &text,
+            )
+        });
+    }
+
     /// Succeeds if all backends are up, all data has its policy, and no repair is left.
     pub(super) fn healed(&self) -> Result<(), String> {
         let (status, json) = self.status()?;

@@ -6,12 +6,16 @@
 use super::{VolumeRetention, delete, key, lifetime, note, rollback};
 use crate::state::kv::{Kv, KvError, RowKey};
 use crate::state::settings::single;
-use crate::state::{ApplyCommandError, State, push_log, tails, tombstones};
+use crate::state::{ApplyCommandError, State, push_log, records, tails, tombstones};
 use qsfs_types::api::{Applied, MetadError, RetainedState, TailSegment, Verdict, Volume};
 use qsfs_types::internal::SetAsideStatus;
-use qsfs_zstor::id::{BackendId, DatafileId, Epoch, VolumeId};
+use qsfs_zstor::id::{BackendId, DatafileId, Epoch, Stream, VolumeId};
+use qsfs_zstor::record::EncodingRecord;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
+
+/// A restored tail has parts of at most the first so many datafiles after its state.
+const TAIL_DATAFILES_MAX: usize = 1_024;
 
 #[derive(Debug, Serialize, Deserialize)]
 struct SetAside {
@@ -21,6 +25,8 @@ struct SetAside {
     missing: BTreeSet<BackendId>,
     /// The epoch that the last fallback began.
     epoch: Epoch,
+    /// The datafiles that a writer may still commit a second time; see [`take_from_tail`].
+    in_tail: BTreeSet<DatafileId>,
 }
 
 /// The label of the cluster carries these rows.
@@ -28,7 +34,7 @@ pub(super) fn set_aside_key(id: VolumeId) -> RowKey {
     single(&format!("set-aside-{id}"))
 }
 
-/// The row has the numbers of the retained states of which a discard has deleted lost records.
+/// The row has the numbers of the retained states that have lost records, to a discard or a restored tail.
 pub(super) fn incomplete_key(id: VolumeId) -> RowKey {
     single(&format!("incomplete-states-{id}"))
 }
@@ -92,8 +98,12 @@ pub(in crate::state) fn fall_back<K: Kv>(
         number: row.next,
         missing: BTreeSet::new(),
         epoch: volume.epoch,
+        in_tail: BTreeSet::new(),
     });
     aside.epoch = volume.epoch.next();
+    if tail.as_ref().is_some_and(|segments| !segments.is_empty()) {
+        aside.in_tail.extend(added.iter().take(TAIL_DATAFILES_MAX));
+    }
     aside.missing.extend(missing);
     state.put_row(set_aside_key(id), &aside);
     row.changed_ms = Some(now_ms);
@@ -147,6 +157,47 @@ fn restore_tail<K: Kv>(
         tail.log.segments = remaining.collect();
         tail.log.epoch = volume.epoch;
     })
+}
+
+/// Commits the beginning of a datafile from a restored tail, although the whole datafile is `held` for a state that is
+/// set aside. Returns false if `record` cannot be such a beginning.
+///
+/// The whole datafile stays as a tombstone until the discard, and mounts of that state read it there. No rollback can
+/// go to that state any more.
+pub(in crate::state) fn take_from_tail<K: Kv>(
+    state: &mut State<K>,
+    held: &EncodingRecord,
+    record: &EncodingRecord,
+    now_ms: u64,
+) -> Result<bool, KvError> {
+    let id = record.volume;
+    let (Some(mut aside), Some(mut row)) = (
+        state.row::<SetAside>(&set_aside_key(id))?,
+        state.retention_row(id)?,
+    ) else {
+        return Ok(false);
+    };
+    let is_beginning =
+        [held.stream, record.stream] == [Stream::Data; 2] && held.epoch < record.epoch;
+    if !is_beginning
+        || state.is_present(held)?
+        || state.tombstone_of(record)?.is_some()
+        || !aside.in_tail.remove(&held.datafile)
+    {
+        return Ok(false);
+    }
+    lifetime::resume(state, &mut row, held)?;
+    row.added_bytes = row.added_bytes - held.plain_bytes + record.plain_bytes;
+    let states = lifetime::Lifetime::of(state, held)?;
+    let mut incomplete = incomplete_states(state, id)?;
+    incomplete.extend((row.oldest..row.next).filter(|number| states.includes(*number)));
+    records::replace_with_tombstone(state, held, now_ms)?;
+    state.add(record)?;
+    states.store(state, record);
+    state.put_row(key(id), &row);
+    state.put_row(incomplete_key(id), &incomplete);
+    state.put_row(set_aside_key(id), &aside);
+    Ok(true)
 }
 
 /// Lets the states that were set aside expire like all others. The held records that are lost with the backends that

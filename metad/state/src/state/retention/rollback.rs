@@ -56,7 +56,7 @@ pub(in crate::state) fn begin<K: Kv>(
     };
     if super::fallback::incomplete_states(state, id)?.contains(&number) {
         let text = format!(
-            "a part of state {number} was lost with its disks; mount it to copy what is left"
+            "a part of state {number} was lost or replaced in a takeover; mount it and copy what you need"
         );
         return Err(MetadError::Invalid(text).into());
     }

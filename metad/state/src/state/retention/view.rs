@@ -52,6 +52,31 @@ impl<K: Kv> State<K> {
         })
     }
 
+    /// Returns a record as a view has it. A state that is set aside may have an earlier, longer version.
+    #[doc(hidden)]
+    pub fn version_in_view(
+        &self,
+        view: RecordView,
+        record: EncodingRecord,
+    ) -> Result<EncodingRecord, KvError> {
+        if let RecordView::State(number) = view
+            && let Some(retained) = self.retained_state(record.volume, number)?
+            && retained.epoch < record.epoch
+        {
+            let versions = self
+                .tombstones_of_datafile(record.volume, record.datafile)?
+                .into_iter();
+            let earlier = versions.filter(|kept| {
+                kept.record.epoch <= retained.epoch && kept.kept_copies().next().is_some()
+            });
+            let last = earlier
+                .map(|kept| kept.record)
+                .max_by_key(|kept| (kept.epoch, kept.version));
+            return Ok(last.unwrap_or(record));
+        }
+        Ok(record)
+    }
+
     /// Whether a stored record was not released.
     pub fn is_present(&self, record: &EncodingRecord) -> Result<bool, KvError> {
         Ok(Lifetime::of(self, record)?.is_present())
