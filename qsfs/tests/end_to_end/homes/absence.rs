@@ -84,6 +84,10 @@ fn compaction_takes_no_old_file_from_a_returning_home() {
     household.run(Ams, "heal away par 3d").ok();
     household.power_off(Par);
     household.wait_for_backends(Par, ABSENT);
+    // The mount learns of the absence when it pushes.
+    ALBUM.add(&household.mount(), 41);
+    household.push();
+    Album::remove(&household.mount(), 41);
     for number in deleted {
         Album::remove(&household.mount(), number);
     }
@@ -276,23 +280,15 @@ fn a_state_that_is_set_aside_disturbs_neither_sync_nor_a_rollback() {
         return;
     };
     fill(&household, 1, 1);
-    household.run(Ams, "heal pause").ok();
-    household.power_off(Par);
-    household.wait_for_backends(Par, ABSENT);
-    ALBUM.add(&household.mount(), 2);
-    household.push();
-    household.power_on(Par, 100.0);
-    household.wait_for_backends(Par, &["up"]);
+    take_over_without(&mut household, 2);
     let mount = household.machine(Par).mount();
-    wait_for("the second home to follow", || {
-        holds(mount.join("photo-2").exists(), "not yet")
-    });
-    household.power_off(Ams);
-    household.run(Par, "takeover --data @/data --apply").ok();
 
     household.run(Par, "heal resume").ok();
     household
-        .run(Par, "volume set photos --survive location=0,node=0 --apply")
+        .run(
+            Par,
+            "volume set photos --policy 2+2 --survive location=0,node=0 --apply",
+        )
         .ok();
     ALBUM.add(&mount, 3);
     wait_for_success("a sync", || household.run(Par, "sync @-mount"));
@@ -308,4 +304,31 @@ fn a_state_that_is_set_aside_disturbs_neither_sync_nor_a_rollback() {
     // The mount looks at the cluster several times meanwhile.
     sleep(BEYOND_TIMERS);
     fs::write(mount.join("note"), "shut out").unwrap_err();
+}
+
+/// While the second home was off, deleted files made no room within a storage limit.
+#[test]
+fn a_volume_at_its_storage_limit_can_be_emptied_while_a_home_is_off() {
+    let Some(mut household) = Household::start(HomeLayout::Two) else {
+        return;
+    };
+    household
+        .run(Ams, "volume set photos --storage-limit 100MiB")
+        .ok();
+    let photos = fill(&household, 38, 2);
+    household.run(Ams, "heal away par 3d").ok();
+    household.power_off(Par);
+    household.wait_for_backends(Par, ABSENT);
+    for number in photos {
+        Album::remove(&household.mount(), number);
+    }
+    for number in 101..=115 {
+        household.push();
+        ALBUM.add(&household.mount(), number);
+    }
+    household.push();
+    assert_eq!(
+        ALBUM.read(&household.mount()).complete,
+        (101..=115).collect()
+    );
 }
