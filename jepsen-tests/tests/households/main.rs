@@ -84,10 +84,12 @@ fn no_household_loses_a_copy_that_it_needs() {
     }
 }
 
-/// In this household, a shard went back and forth between two disks.
+/// In these households, a shard went back and forth between two disks.
 #[test]
 fn taking_former_copies_back_comes_to_an_end() {
-    let mut household = Household::new(793);
-    household.live(60 * DAY_MS);
-    assert!(household.faults.is_empty(), "{:?}", household.faults);
+    for seed in [457, 793] {
+        let mut household = Household::new(seed);
+        household.live(60 * DAY_MS);
+        assert!(household.faults.is_empty(), "{:?}", household.faults);
+    }
 }

@@ -303,6 +303,12 @@ fn choose_job(
         &stays,
         &targets.candidates(&stays),
     );
+    // A move that gains nothing would be undone by the next move, without end.
+    returned.retain(|(to, shard)| {
+        health[*shard as usize] != ShardHealth::Live
+            || take_back::spreads_shards(index, record, (*shard, *to))
+            || safe_moves.after(*shard, *to) > Some(safe_moves.before)
+    });
     returned.extend(
         chosen
             .iter()
@@ -311,13 +317,6 @@ fn choose_job(
     // A stopgap that was just given back must not return.
     returned.retain(|(to, shard)| {
         (health[*shard as usize].readable() && !is_stopgap(*shard)) || room.on(*to) > 0
-    });
-    // A move between the disks of one location that gains nothing would be undone by the next move, without end.
-    let location = |id| index.sites().backend(id).map(|backend| &backend.location);
-    returned.retain(|(to, shard)| {
-        health[*shard as usize] != ShardHealth::Live
-            || location(*to) != location(record.shards[*shard as usize].backend)
-            || safe_moves.after(*shard, *to) > Some(safe_moves.before)
     });
     let is_safe = |(to, shard): &(BackendId, u32)| {
         safe_moves.best(&[*shard], &[*to], health[*shard as usize].readable())

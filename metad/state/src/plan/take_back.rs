@@ -57,6 +57,23 @@ pub(super) fn for_repair(
     former.iter().copied().filter(saves_move).collect()
 }
 
+/// Whether a move spreads the shards of a record more evenly over the locations.
+pub(super) fn spreads_shards(
+    index: &Index,
+    record: &EncodingRecord,
+    (shard, to): (u32, BackendId),
+) -> bool {
+    let location = |id| index.sites().backend(id).map(|backend| &backend.location);
+    let shards_beside = |id| {
+        record
+            .shards
+            .iter()
+            .filter(|other| location(other.backend) == location(id))
+            .count()
+    };
+    shards_beside(record.shards[shard as usize].backend) > shards_beside(to) + 1
+}
+
 /// Returns those of the `former` copies that bring a shard from and to the same two locations as this move would.
 pub(super) fn instead_of(
     index: &Index,
