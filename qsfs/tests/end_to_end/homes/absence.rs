@@ -224,7 +224,7 @@ fn a_takeover_keeps_the_tail_of_the_safe_state_and_sets_the_rest_aside() {
     let newer = household.machine(Par).dir().join("newer");
     fs::create_dir(&newer).unwrap();
     household
-        .run(Par, "mount photos@1 @/newer --kit ~/photos.kit")
+        .run(Par, "mount photos%1 @/newer --kit ~/photos.kit")
         .ok();
     assert_eq!(ALBUM.read(&newer).complete, [1, 2, 3].into());
     household.run(Par, "umount @/newer").ok();

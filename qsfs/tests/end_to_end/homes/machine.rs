@@ -72,11 +72,13 @@ impl Machine {
         cluster.join("mounts/photos")
     }
 
-    /// Splits a line, in which `@` is the directory of this machine and `~` that of all.
+    /// Splits a line, in which `@` is the directory of this machine and `~` that of all. `%` stands for an `@`.
     fn words(&self, line: &str) -> Vec<String> {
         let line = line.replace('@', self.dir().to_str().unwrap());
         let line = line.replace('~', self.base.to_str().unwrap());
-        line.split_whitespace().map(str::to_owned).collect()
+        line.split_whitespace()
+            .map(|word| word.replace('%', "@"))
+            .collect()
     }
 
     pub(crate) fn run(&self, line: &str) -> CommandOutput {
