@@ -201,6 +201,9 @@ impl TailWriter {
 
     /// Frees the entries of the journals up to the head, and returns whether there were any. Does not wait for the
     /// members: agents remove any remaining entries when the segment is dropped.
+    ///
+    /// A member that is absent has probably missed the push, so its entries may be all that its home has of these
+    /// changes. It gets no request, which could still arrive.
     pub fn trim(&mut self, head: DatafileId) -> bool {
         let committed = self
             .uncommitted
@@ -208,9 +211,14 @@ impl TailWriter {
         let ends: BTreeMap<_, _> = committed
             .map(|((id, _), entries)| (id, entries.end))
             .collect();
+        if ends.is_empty() {
+            return false;
+        }
+        let sites = self.cluster.candidates();
+        let is_present = |member: &BackendId| sites.iter().any(|site| site.backend == *member);
         for TailSegment { id, members, .. } in &self.log.segments {
             let Some(&end) = ends.get(id) else { continue };
-            for &member in members {
+            for member in members.iter().copied().filter(is_present) {
                 let cluster = Arc::clone(&self.cluster);
                 let id = *id;
                 tokio::spawn(async move {
@@ -218,7 +226,7 @@ impl TailWriter {
                 });
             }
         }
-        !ends.is_empty()
+        true
     }
 
     /// Removes the closed segments that [`Self::trim`] has emptied from the log, so that a takeover does not need their
