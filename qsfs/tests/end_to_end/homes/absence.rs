@@ -183,13 +183,12 @@ fn take_over_without(household: &mut Household, photo: u64) {
     household.push();
     household.power_on(Par, 100.0);
     household.wait_for_backends(Par, &["up"]);
-    household.wait_for_metad_nodes();
-    let path = household
-        .machine(Par)
-        .mount()
-        .join(format!("photo-{photo}"));
-    wait_for("the second home to follow", || {
-        holds(path.exists(), "not yet")
+    wait_for("the copy of the metadata", || {
+        let head = household.head_at(Par);
+        holds(
+            head.is_some() && head == household.head_at(Ams),
+            "it is behind",
+        )
     });
     household.power_off(Ams);
     household.run(Par, "takeover --data @/data --apply").ok();

@@ -5,13 +5,18 @@
 use super::album::{Album, FoundPhotos};
 use super::machine::{INIT, Machine, Site, follow_advice, join};
 use nix::sys::signal::Signal;
+use qsfs_admin::cluster_file::local_admin;
 use qsfs_jepsen_tests::binary::tool;
 use qsfs_jepsen_tests::lab::LabHost::{self, Ams, Par};
 use qsfs_jepsen_tests::lab::{AddressPlan, LabNetwork};
 use qsfs_jepsen_tests::requirements::{has_programs, is_root_to, skip};
 use qsfs_jepsen_tests::wait::holds;
 use qsfs_jepsen_tests::{CommandOutput, process, wait_for, wait_for_success};
+use qsfs_proto::api::Head;
+use qsfs_proto::client::MetadClient;
 use qsfs_proto::status::Status;
+use qsfs_zstor::id::ClientId;
+use qsfs_zstor::random::os_rng;
 use serde_json::Value;
 use std::fs::{self, File};
 use std::path::PathBuf;
@@ -161,17 +166,19 @@ impl Household {
         );
     }
 
-    /// Waits until every metadata node takes the log of the leader again.
-    pub(super) fn wait_for_metad_nodes(&self) {
-        wait_for("the metadata nodes", || {
-            let text = self.run(Ams, "metad members --json").stdout;
-            let json: Value = serde_json::from_str(&text).map_err(|_| &text)?;
-            let members = json["members"].as_array();
-            holds(
-                members.is_some_and(|all| all.iter().all(|member| member["healthy"] == true)),
-                &text,
-            )
-        });
+    /// The head of the volume, as the metadata node of one home has it.
+    pub(super) fn head_at(&self, home: LabHost) -> Option<Head> {
+        let machine = self.machine(home);
+        let admin = local_admin(&machine.dir().join("data/metad")).unwrap();
+        let ask = async || {
+            let own = vec![format!("{}:7400", machine.address)];
+            let client =
+                MetadClient::new(own, admin.identity(), ClientId::random(&mut os_rng())).unwrap();
+            Some(client.stale().volumes().await.ok()?.pop()?.head)
+        };
+        self.network.on(home, || {
+            tokio::runtime::Runtime::new().unwrap().block_on(ask())
+        })
     }
 
     /// Succeeds if all backends are up, all data has its policy, and no repair is left.
