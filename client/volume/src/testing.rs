@@ -67,6 +67,8 @@ pub struct World {
     pub absent_tails: BTreeSet<BackendId>,
     /// Answers with the records of chosen datafiles wait while this is locked for writing.
     pub records_gate: Arc<tokio::sync::RwLock<()>>,
+    /// The same for the answers to releases.
+    pub releases_gate: Arc<tokio::sync::RwLock<()>>,
 }
 
 /// The volume's records in metad at the time of a backup.
@@ -194,6 +196,23 @@ impl FakeCluster {
                 world.replicas.insert(backend.id, store.unwrap());
             }
         });
+    }
+
+    fn apply(&self, mutation: Mutation) -> Result<Applied, MetadError> {
+        let mut world = self.reachable()?;
+        let commit = matches!(mutation, Mutation::CommitDatafiles { .. });
+        if commit && world.refuse_commits {
+            return Err(MetadError::NoQuorum("on purpose".to_owned()));
+        }
+        let applied = world.metad.mutate(mutation.clone());
+        if applied.is_ok() {
+            Self::follow(&mut world, mutation);
+        }
+        if commit && world.lose_commit_answers > 0 {
+            world.lose_commit_answers -= 1;
+            return Err(MetadError::Unknown("on purpose".to_owned()));
+        }
+        applied
     }
 
     pub fn key() -> VolumeKey {
@@ -497,18 +516,11 @@ impl Cluster for FakeCluster {
     }
 
     async fn mutate(&self, mutation: Mutation, _: Duration) -> Result<Applied, MetadError> {
-        let mut world = self.reachable()?;
-        let commit = matches!(mutation, Mutation::CommitDatafiles { .. });
-        if commit && world.refuse_commits {
-            return Err(MetadError::NoQuorum("on purpose".to_owned()));
-        }
-        let applied = world.metad.mutate(mutation.clone());
-        if applied.is_ok() {
-            Self::follow(&mut world, mutation);
-        }
-        if commit && world.lose_commit_answers > 0 {
-            world.lose_commit_answers -= 1;
-            return Err(MetadError::Unknown("on purpose".to_owned()));
+        let is_release = matches!(mutation, Mutation::ReleaseDatafiles { .. });
+        let applied = self.apply(mutation);
+        if is_release {
+            let gate = Arc::clone(&self.0.lock().releases_gate);
+            drop(gate.read().await);
         }
         applied
     }

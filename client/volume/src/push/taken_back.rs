@@ -38,6 +38,11 @@ impl Pusher {
 impl PushWorker {
     pub(super) async fn take_back(&mut self, known: KnownRecords) -> TakenBack {
         self.restores += 1;
+        // A release from before the restore would delete local copies that are queued again below.
+        for release in self.releases.drain(..) {
+            release.abort();
+            let _ = release.await;
+        }
         self.metas_from = Arc::default();
         let store = Arc::clone(&self.context.store);
         let datafiles = known.datafiles;

@@ -15,6 +15,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 use tokio::sync::{Notify, mpsc, watch};
+use tokio::task::JoinHandle;
 use tracing::{Instrument, Span};
 
 /// Capacity of the channel for results: each transfer reports twice, and at most one commit or query to metad is under
@@ -90,6 +91,8 @@ pub(super) struct PushWorker {
     pub(super) restores: u64,
     /// metad lists no meta datafile below this id.
     pub(super) metas_from: Arc<AtomicU64>,
+    /// The releases that may still run.
+    pub(super) releases: Vec<JoinHandle<()>>,
 }
 
 impl PushWorker {
@@ -117,6 +120,7 @@ impl PushWorker {
             wake_at: None,
             restores: 0,
             metas_from: Arc::default(),
+            releases: Vec::new(),
         }
     }
 
@@ -485,16 +489,17 @@ impl PushWorker {
         }
     }
 
-    fn start_release(&self, dead: Vec<DatafileId>, meta_before: DatafileId) {
+    fn start_release(&mut self, dead: Vec<DatafileId>, meta_before: DatafileId) {
         let context = Arc::clone(&self.context);
         let listener = Arc::clone(&self.listener);
         let metas_from = Arc::clone(&self.metas_from);
-        tokio::spawn(async move {
+        self.releases.retain(|release| !release.is_finished());
+        self.releases.push(tokio::spawn(async move {
             let dead = listener.still_dead(&dead);
             let metas = DatafileId(metas_from.load(Ordering::Relaxed))..meta_before;
             if release::release(&context, dead, metas, listener.as_ref()).await {
                 metas_from.fetch_max(meta_before.0, Ordering::Relaxed);
             }
-        });
+        }));
     }
 }

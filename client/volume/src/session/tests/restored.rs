@@ -79,14 +79,17 @@ async fn metad_gets_the_records_of_evicted_datafiles_again() {
     }
 }
 
-/// The backup lists journals that were released since, and whose shards are deleted.
+/// The backup lists journals that were released since, and whose shards are deleted. A late answer to that
+/// release deleted journals that were to be pushed again, which blocked all pushes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_much_older_backup_needs_no_journal_that_is_gone() {
-    for killed in [false, true] {
+    for (killed, is_late) in [(false, false), (true, false), (false, true)] {
         let cluster = FakeCluster::new("2+1", 0, 1);
         let temp = tempfile::tempdir().unwrap();
         let dir = temp.path().join("a");
         let (mut session, backup) = with_backup(&cluster, &dir).await;
+        let gate = Arc::clone(&cluster.0.lock().releases_gate);
+        let answers_wait = is_late.then_some(gate.write().await);
         let taken = {
             let store = Arc::clone(session.local());
             let filesystem = Arc::clone(&session.filesystem);
@@ -114,8 +117,12 @@ async fn a_much_older_backup_needs_no_journal_that_is_gone() {
             cluster.restore(&backup);
             session = begin(&cluster, &dir).await;
         } else {
+            cluster.set_trouble(&[1, 2, 3, 4], Some(Trouble::Full));
             cluster.restore(&backup);
             resumed(&session, held).await;
+            drop(answers_wait);
+            drop(gate.write().await);
+            cluster.set_trouble(&[1, 2, 3, 4], None);
         }
         write(&session, "later", &contents(3, 4_000_000));
         sync(&session).await.unwrap();
