@@ -2,7 +2,7 @@
 
 use crate::backends::former_labels::replace_label;
 use crate::backends::hosted::HostedBackend;
-use crate::backends::tails::sweep::{expected_of, is_needed, restored_epoch};
+use crate::backends::tails::sweep::{expected_of, is_needed, listed_tail, restored_epoch};
 use crate::delete_delay::DeleteDelay;
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -160,7 +160,7 @@ impl HostedHandler {
                 let mut kept = BTreeMap::<VolumeId, usize>::new();
                 let segments = backend.tails().map(|store| store.segments());
                 for key @ (volume, id) in BTreeSet::from_iter(segments.unwrap_or_default()) {
-                    let Ok(Some(tail)) = client.tail(volume).await else {
+                    let Ok(Some(tail)) = listed_tail(&client, volume).await else {
                         break;
                     };
                     if is_needed(id, &tail.log, restored_epoch(&client)) {

@@ -655,6 +655,22 @@ impl MetadClient {
         }
     }
 
+    /// Reads the tail that a takeover has set aside with this state, or the segments of all such tails. Older metadata
+    /// nodes set nothing aside.
+    #[doc(hidden)]
+    pub async fn set_aside_tail(
+        &self,
+        volume: VolumeId,
+        state: Option<u64>,
+    ) -> Result<VolumeTail, MetadError> {
+        match self.ask(Query::SetAsideTail { volume, state }).await {
+            Ok(Answer::Tail(tail)) => Ok(tail),
+            Ok(_) => Err(wrong_answer()),
+            Err(MetadError::Invalid(_)) => Ok(VolumeTail::default()),
+            Err(error) => Err(error),
+        }
+    }
+
     /// The removed volumes that can be brought back, and the grace of volumes that are removed now.
     pub async fn removed_volumes(&self) -> Result<RemovedVolumes, MetadError> {
         match self.ask(Query::RemovedVolumes).await? {

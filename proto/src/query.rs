@@ -107,6 +107,10 @@ pub enum Query {
         backend: BackendId,
         shard: u32,
     },
+    SetAsideTail {
+        volume: VolumeId,
+        state: Option<u64>,
+    },
 }
 
 impl Query {
@@ -118,6 +122,7 @@ impl Query {
             Self::Volumes => "volumes",
             Self::Records { .. } => "records",
             Self::Tombstones { .. } => "tombstones",
+            Self::SetAsideTail { .. } => "set_aside_tail",
             Self::ReleasedRecord { .. } => "released_record",
             Self::ListRecords { .. } => "list_records",
             Self::Backends => "backends",

@@ -266,6 +266,17 @@ impl OpenDisks {
         label::retained_states(label, self.given.kit.volume_id, &clients, &self.scratch).await
     }
 
+    /// Whether a takeover has set this state aside together with a tail.
+    fn has_tail(&self, state: &RetainedState) -> anyhow::Result<bool> {
+        let Some(label) = &self.given.label else {
+            return Ok(false);
+        };
+        let segments = label
+            .state()
+            .set_aside_segments(self.given.kit.volume_id, Some(state.number))?;
+        Ok(!segments.is_empty())
+    }
+
     async fn resolve(&self, state: DiskState) -> anyhow::Result<WantedState> {
         let name = match state {
             DiskState::Journal(id) => return Ok(WantedState::Journal(id, Epoch(u64::MAX))),
@@ -281,6 +292,9 @@ impl OpenDisks {
             }
         });
         match (listed, name) {
+            (Some(state), _) if self.has_tail(state)? => {
+                Ok(WantedState::SetAside(state.head.datafile, state.epoch))
+            }
             (Some(state), _) => Ok(WantedState::Journal(state.head.datafile, state.epoch)),
             (None, StateName::Time(time_ms)) => Ok(WantedState::Time(time_ms)),
             (None, StateName::Number(number)) => {

@@ -48,6 +48,7 @@ pub(super) const fn may_answer(query: &Query) -> bool {
             | Query::Settings
             | Query::Members
             | Query::Tail(_)
+            | Query::SetAsideTail { .. }
             | Query::Retention(_)
             | Query::History { .. }
             | Query::StateRecords { .. }

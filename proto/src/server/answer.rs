@@ -66,6 +66,9 @@ impl GrpcService {
                 Answer::Volumes(volumes)
             }
             Query::Tail(volume) => Answer::Tail(service.tail(volume).await?),
+            Query::SetAsideTail { volume, state } => {
+                Answer::Tail(self.retention()?.set_aside_tail(volume, state)?)
+            }
             Query::RemovedVolumes => {
                 let mut removed = service.removed_volumes(peer).await?;
                 let volumes = &mut removed.volumes;

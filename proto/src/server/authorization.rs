@@ -199,6 +199,7 @@ pub(super) fn permit_query(caller: &PeerIdentity, query: &Query) -> Result<(), M
         | Query::RenewCertificate(_) => Allowed::Members,
         Query::VolumeById(volume)
         | Query::Tail(volume)
+        | Query::SetAsideTail { volume, .. }
         | Query::Retention(volume)
         | Query::StorageLimits { volume: Some(volume) }
         | Query::History { volume, .. }

@@ -1,7 +1,7 @@
 //! The part of a metad service that answers for retained states and the audit log.
 
 use super::CallError;
-use crate::api::{AuditEvent, RetainedState, Retention};
+use crate::api::{AuditEvent, RetainedState, Retention, VolumeTail};
 use crate::identity::PeerIdentity;
 use async_trait::async_trait;
 use qsfs_zstor::id::{DatafileId, Stream, VolumeId};
@@ -33,6 +33,16 @@ pub trait RetentionService: Send + Sync {
         state: u64,
         datafiles: &[DatafileId],
     ) -> Result<Vec<EncodingRecord>, CallError>;
+
+    /// Reads the tail that a takeover has set aside with this state, or the segments of all such tails.
+    #[doc(hidden)]
+    fn set_aside_tail(
+        &self,
+        _volume: VolumeId,
+        _state: Option<u64>,
+    ) -> Result<VolumeTail, CallError> {
+        Ok(VolumeTail::default())
+    }
 
     /// Reads a page of at most `limit` records after `after`: of the retained state with this number, or of the
     /// present. It ends early when it has passed over many records that are not wanted.

@@ -255,6 +255,7 @@ table!(queries: Query;
         Query::RenewCertificate(KeyRequest::new().unwrap().csr_pem().to_owned());
     Query::CertificateLife => MEMBERS, Query::CertificateLife;
     Query::Tail(_) => DATA, Query::Tail(own());
+    Query::SetAsideTail { .. } => DATA, Query::SetAsideTail { volume: own(), state: None };
     Query::RemovedVolumes => MEMBERS, Query::RemovedVolumes;
     Query::Report(_) => MEMBERS, Query::Report(Box::default());
     Query::Processes => MEMBERS, Query::Processes;

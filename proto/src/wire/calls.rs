@@ -128,6 +128,7 @@ wire_oneof!(Query in query;
         Records = AskRecords { volume, datafiles },
         ReleasedRecord = AskReleasedRecord { volume, datafile },
         Tombstones = AskTombstones { volume, datafile, backend, shard },
+        SetAsideTail = AskSetAsideTail { volume, state },
         ListRecords = AskListRecords { volume, stream, after, limit },
         BackendShards = AskBackendShards { backend, after, limit },
         Placement = AskPlacement { volume, shard_bytes },

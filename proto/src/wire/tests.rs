@@ -845,6 +845,7 @@ arb_enum!(Query:
     |_| Self::Homes,
     |r| Self::AccessRules { volume: Arb::arb(r), names: Arb::arb(r) },
     |r| Self::StorageLimits { volume: Arb::arb(r) },
+    |r| Self::SetAsideTail { volume: Arb::arb(r), state: Arb::arb(r) },
     |r| Self::Tombstones { volume: Arb::arb(r), datafile: Arb::arb(r), backend: Arb::arb(r), shard: Arb::arb(r) },
     |r| Self::ReleasedRecord { volume: Arb::arb(r), datafile: Arb::arb(r) },
 );

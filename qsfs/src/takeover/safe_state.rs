@@ -66,8 +66,7 @@ impl LostDisks {
             let state = self.state_left(volume)?;
             Some(format!(
                 "\nWarning: {} continues from its state of {}, the newest that has reached the remaining disks.\n\
-                 The {} pushed since are set aside, and later changes stay only with their writer.\n\
-                 These disks may have such later changes too, and then delete them: first run `qsfs extract`.\n\
+                 The {} pushed since are set aside, with the unpushed changes that these disks have.\n\
                  Afterwards, restart all standbys, gateways and mounts without --home.\n\
                  If the other disks return soon, wait, or add `--state newest`",
                 volume.name,

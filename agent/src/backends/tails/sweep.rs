@@ -4,10 +4,10 @@
 //! proves nothing. `qsfs extract` can still read such a segment.
 
 use super::SegmentKey;
-use qsfs_proto::api::{MetadError, RESTORED_GRACE_MS, SegmentId, TailLog};
+use qsfs_proto::api::{MetadError, RESTORED_GRACE_MS, SegmentId, TailLog, VolumeTail};
 use qsfs_proto::client::MetadClient;
 use qsfs_proto::internal::ClusterClock;
-use qsfs_zstor::id::BackendId;
+use qsfs_zstor::id::{BackendId, VolumeId};
 
 /// Returns the first epoch after the last restore of metad, or 0 if there was none within the grace. Call it after an
 /// answer of metad, which may be the first sign of a restore.
@@ -21,6 +21,21 @@ fn epoch_in_grace(restored_s: u64, clock: ClusterClock) -> u64 {
         true => restored_s,
         false => 0,
     }
+}
+
+/// Reads the tail of a volume, and adds the segments that takeovers have set aside. In this order, a takeover between
+/// the two requests hides no segment.
+pub(crate) async fn listed_tail(
+    client: &MetadClient,
+    volume: VolumeId,
+) -> Result<Option<VolumeTail>, MetadError> {
+    let mut tail = client.tail(volume).await?;
+    if let Some(tail) = &mut tail {
+        tail.log
+            .segments
+            .extend(client.set_aside_tail(volume, None).await?.log.segments);
+    }
+    Ok(tail)
 }
 
 /// Whether a segment is listed, or may be missing from the list only because of a restore. That doubt ends when a
@@ -41,7 +56,7 @@ pub(crate) async fn expected_of(
     volumes.extend(removed.into_iter().map(|removed| removed.volume));
     let mut expected = Vec::new();
     for volume in volumes {
-        let tail = client.tail(volume.id).await?;
+        let tail = listed_tail(client, volume.id).await?;
         let Some(tail) = tail.filter(|tail| tail.log.epoch.0 >= restored_epoch(client)) else {
             return Ok(None);
         };

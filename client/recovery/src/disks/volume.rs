@@ -121,7 +121,11 @@ impl VolumeDisks {
     ) -> Result<DiskVolume, DiskError> {
         let mut search = JournalSearch::new(&self.index, self.volume, &self.key, &self.scratch)?;
         let mut chain = search.choose(wanted, label).await?;
-        let mut tail_until = (wanted == WantedState::Newest).then_some(Epoch(u64::MAX));
+        let mut tail_until = match wanted {
+            WantedState::Newest => Some(Epoch(u64::MAX)),
+            WantedState::SetAside(_, epoch) => Some(epoch.next()),
+            WantedState::Journal(..) | WantedState::Time(_) => None,
+        };
         let mut state = self.replay(&search, &chain.spans, label, tail_until)?;
         let mut remarks = Vec::new();
         // A recovery that could not see the files has begun a new history, which must not hide the former one.
@@ -143,7 +147,8 @@ impl VolumeDisks {
             return Err(self.why_no_state(chain));
         }
         let head = head.unwrap_or_default();
-        if matches!(wanted, WantedState::Journal(id, _) if id != head.0) {
+        if matches!(wanted, WantedState::Journal(id, _) | WantedState::SetAside(id, _) if id != head.0)
+        {
             return Err(self.why_no_state(chain));
         }
         if wanted == WantedState::Newest {
@@ -160,7 +165,7 @@ impl VolumeDisks {
             }
             remarks.extend(search.other_history(&chain.spans, label).await?);
         } else {
-            remarks.extend(chain.newer);
+            remarks.extend(missing_changes(chain.newer, state.tail, false));
         }
         let volume = (self.volume, &self.key);
         let mut opened = state.finish(
@@ -215,7 +220,13 @@ impl VolumeDisks {
                 known: known.into_iter().collect(),
             };
             let head_epoch = chain.last().map(|head| head.epoch);
-            let from = head_epoch.max(label.rollbacks.keys().last().copied());
+            let from = head_epoch.max(
+                label
+                    .rollbacks
+                    .keys()
+                    .copied()
+                    .rfind(|epoch| *epoch < until),
+            );
             state.tail = replay.run(&self.tail, from.unwrap_or_default()..until)?;
         }
         Ok(state)

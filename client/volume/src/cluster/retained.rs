@@ -1,10 +1,11 @@
-//! The cluster as the mount of a retained state sees it: the volume never changes, and it has no writer and no tail.
+//! The cluster as the mount of a retained state sees it: the volume never changes, and it has no writer. Only a
+//! state that a takeover has set aside has a tail.
 
 use super::Cluster;
 use async_trait::async_trait;
 use qsfs_proto::api::{
     Applied, Backend, BackendFacts, ClusterSettings, MetadError, Mutation, PlacementAnswer,
-    RetainedState, Volume,
+    RetainedState, Volume, VolumeTail,
 };
 use qsfs_proto::client::MetadClient;
 use qsfs_zstor::id::{DatafileId, Stream, VolumeId, VolumeName};
@@ -77,6 +78,10 @@ impl Cluster for RetainedCluster {
     ) -> Result<Vec<EncodingRecord>, MetadError> {
         let records = self.client.list_records(volume, stream, after, limit).await;
         records.inspect_err(|error| self.log_expiry(error))
+    }
+
+    async fn tail(&self, volume: VolumeId) -> Result<VolumeTail, MetadError> {
+        self.client.set_aside_tail(volume, Some(self.number)).await
     }
 
     fn retained_state(&self) -> Option<u64> {

@@ -42,6 +42,8 @@ const SAVING_DATAFILE_BYTES: u64 = 16 << 20;
 /// The maximum time that a new follower waits for its first read of the tail. The follower reads the rest while it is
 /// mounted.
 const FIRST_LOOK_MAX: Duration = Duration::from_secs(5);
+/// The same for a state that a takeover has set aside. That is enough for a whole tail on a slow link.
+const SET_ASIDE_TAIL_MAX: Duration = Duration::from_secs(1_800);
 
 /// Where a session begins.
 #[derive(Clone, Copy)]
@@ -384,7 +386,12 @@ impl Session {
             let mut age = self.following.age.subscribe();
             self.change_role(RoleEvent::NoLease, view).await?;
             if !has_gap {
-                let _ = tokio::time::timeout(FIRST_LOOK_MAX, age.changed()).await;
+                // People copy from a retained state at once, and expect it to be whole.
+                let wait = match self.context.cluster.retained_state() {
+                    Some(_) if !view.tail.log.segments.is_empty() => SET_ASIDE_TAIL_MAX,
+                    _ => FIRST_LOOK_MAX,
+                };
+                let _ = tokio::time::timeout(wait, age.changed()).await;
             }
             return Ok(());
         };

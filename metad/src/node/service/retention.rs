@@ -4,7 +4,7 @@ use super::Service;
 use crate::state::command::Command;
 use crate::state::retention::RecordView;
 use async_trait::async_trait;
-use qsfs_proto::api::{AuditEvent, MetadError, RetainedState, Retention};
+use qsfs_proto::api::{AuditEvent, MetadError, RetainedState, Retention, VolumeTail};
 use qsfs_proto::client::PAGE_MAX;
 use qsfs_proto::identity::PeerIdentity;
 use qsfs_proto::server::{CallError, RecordPage, RetentionService};
@@ -30,6 +30,16 @@ impl Service {
 impl RetentionService for Service {
     fn retention_of(&self, volume: VolumeId) -> Result<Retention, CallError> {
         self.read(|state| state.retention(volume))
+    }
+
+    fn set_aside_tail(
+        &self,
+        volume: VolumeId,
+        number: Option<u64>,
+    ) -> Result<VolumeTail, CallError> {
+        let mut tail = VolumeTail::default();
+        tail.log.segments = self.read(|state| state.set_aside_segments(volume, number))?;
+        Ok(tail)
     }
 
     fn history(&self, volume: VolumeId, after: u64) -> Result<Vec<RetainedState>, CallError> {

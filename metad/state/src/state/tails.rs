@@ -72,11 +72,16 @@ impl<K: Kv> State<K> {
     }
 
     /// Returns the backends that hold a part of a tail, each with the volumes of these tails. Removed volumes count,
-    /// because they can be brought back.
+    /// because they can be brought back, and so do tails that are set aside.
     pub fn tails_by_backend(&self) -> Result<BTreeMap<BackendId, Vec<Volume>>, KvError> {
         let mut held = BTreeMap::<_, Vec<_>>::new();
         for volume in self.kept_volumes()? {
-            let segments = self.tail(volume.id)?.log.segments.into_iter();
+            let segments = self
+                .tail(volume.id)?
+                .log
+                .segments
+                .into_iter()
+                .chain(self.set_aside_segments(volume.id, None)?);
             let members: BTreeSet<_> = segments.flat_map(|segment| segment.members).collect();
             for member in members {
                 held.entry(member).or_default().push(volume.clone());

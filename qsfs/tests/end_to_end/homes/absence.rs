@@ -174,8 +174,8 @@ fn unchanged_data_does_not_cross_the_line_after_an_outage() {
     assert_second_home_has(&household, &photos, "after the outage");
 }
 
-/// Pushes a photo while the second home is off. The main home is lost when that home has the metadata, but no shards.
-fn take_over_without(household: &mut Household, photo: u64) {
+/// Pushes a photo while the second home is off. That home then gets the metadata, but no shards.
+fn fall_behind(household: &mut Household, photo: u64) {
     household.run(Ams, "heal pause").ok();
     household.power_off(Par);
     household.wait_for_backends(Par, ABSENT);
@@ -190,8 +190,66 @@ fn take_over_without(household: &mut Household, photo: u64) {
             "it is behind",
         )
     });
+}
+
+fn lose_main_home(household: &mut Household) {
     household.power_off(Ams);
     household.run(Par, "takeover --data @/data --apply").ok();
+}
+
+/// A takeover that went back deleted the newest tail, which had the only copy of the latest files.
+#[test]
+fn a_state_that_is_set_aside_keeps_its_tail() {
+    /// An agent deletes a segment after two searches, which are a minute apart.
+    const BEYOND_SWEEPS: Duration = Duration::from_secs(130);
+    const SMALL: Album = Album {
+        photo_bytes: 32 << 10,
+    };
+    const UNPUSHED: u64 = 800;
+    let Some(mut household) = Household::start(HomeLayout::Two) else {
+        return;
+    };
+    SMALL.add(&household.mount(), 1);
+    household.push();
+    wait_for("a copy at each home", || household.healed());
+    household.power_off(Par);
+    household.wait_for_backends(Par, ABSENT);
+    (2..UNPUSHED).for_each(|number| SMALL.add(&household.mount(), number));
+    household.push();
+    // The journal arrives first, and the photos would take minutes.
+    household.power_on(Par, SLOW_MBIT);
+    household.wait_for_backends(Par, &["up"]);
+    SMALL.add(&household.mount(), UNPUSHED);
+    let extract = |household: &Household, options| {
+        let (found, printed) = household.extract(&household.freeze(), Ams, &SMALL, options);
+        holds(found.complete.contains(&UNPUSHED), printed)
+    };
+    wait_for("the tail at the second home", || extract(&household, ""));
+    lose_main_home(&mut household);
+    assert_eq!(
+        SMALL.read(&household.machine(Par).mount()).complete,
+        [1].into()
+    );
+    SMALL.add(&household.machine(Par).mount(), UNPUSHED + 1);
+    household.run(Par, "sync @-mount --allow-degraded").ok();
+    sleep(BEYOND_SWEEPS);
+    extract(&household, "--state 1").unwrap();
+
+    household.power_on(Ams, 100.0);
+    household.restore_line(Par);
+    household.wait_for_backends(Ams, &["up"]);
+    assert_eq!(read_set_aside(&household, &SMALL), (1..=UNPUSHED).collect());
+}
+
+fn read_set_aside(household: &Household, album: &Album) -> BTreeSet<u64> {
+    let newer = household.machine(Par).dir().join("newer");
+    fs::create_dir(&newer).unwrap();
+    household
+        .run(Par, "mount photos%1 @/newer --kit ~/photos.kit")
+        .ok();
+    let found = album.read(&newer).complete;
+    household.run(Par, "umount @/newer").ok();
+    found
 }
 
 /// The takeover dropped a file that was only in the tail when the second home went off. Later it kept that file, but
@@ -207,7 +265,8 @@ fn a_takeover_keeps_the_tail_of_the_safe_state_and_sets_the_rest_aside() {
         let (found, printed) = household.extract(&household.freeze(), Ams, &ALBUM, "");
         holds(found.complete.contains(&2), printed)
     });
-    take_over_without(&mut household, 3);
+    fall_behind(&mut household, 3);
+    lose_main_home(&mut household);
     assert_eq!(
         ALBUM.read(&household.machine(Par).mount()).complete,
         [1, 2].into()
@@ -220,13 +279,7 @@ fn a_takeover_keeps_the_tail_of_the_safe_state_and_sets_the_rest_aside() {
     household.power_on(Ams, 100.0);
     household.wait_for_backends(Ams, &["up"]);
     sleep(BEYOND_TIMERS / 2);
-    let newer = household.machine(Par).dir().join("newer");
-    fs::create_dir(&newer).unwrap();
-    household
-        .run(Par, "mount photos%1 @/newer --kit ~/photos.kit")
-        .ok();
-    assert_eq!(ALBUM.read(&newer).complete, [1, 2, 3].into());
-    household.run(Par, "umount @/newer").ok();
+    assert_eq!(read_set_aside(&household, &ALBUM), [1, 2, 3].into());
     assert!(
         household
             .run(Par, "status")
@@ -279,7 +332,8 @@ fn a_state_that_is_set_aside_disturbs_neither_sync_nor_a_rollback() {
         return;
     };
     fill(&household, 1, 1);
-    take_over_without(&mut household, 2);
+    fall_behind(&mut household, 2);
+    lose_main_home(&mut household);
     let mount = household.machine(Par).mount();
 
     household.run(Par, "heal resume").ok();

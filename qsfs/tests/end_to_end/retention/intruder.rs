@@ -230,6 +230,7 @@ impl Target {
             Query::Volumes => Hits, Query::Volumes;
             Query::Records { .. } => Hits, Query::Records { volume, datafiles: vec![datafile] };
             Query::ReleasedRecord { .. } => Hits, Query::ReleasedRecord { volume, datafile };
+            Query::SetAsideTail { .. } => Hits, Query::SetAsideTail { volume, state: None };
             Query::Tombstones { .. } => Hits,
                 Query::Tombstones { volume, datafile, backend: self.backend.id, shard: 0 };
             Query::ListRecords { .. } => Hits, Query::ListRecords { volume, stream: None, after, limit: 1 };

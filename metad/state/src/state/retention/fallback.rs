@@ -1,7 +1,7 @@
 //! A takeover *falls back* to an earlier state of the push log, if the remaining disks cannot give the present.
 //!
 //! For clients that is a rollback. The former present is *set aside* as a retained state, with or without retention,
-//! because the missing disks may return. It does not expire until its owner discards it.
+//! because the missing disks may return. It keeps its tail, and does not expire until its owner discards it.
 
 use super::{VolumeRetention, delete, key, lifetime, note, rollback};
 use crate::state::kv::{Kv, KvError, RowKey};
@@ -12,7 +12,7 @@ use qsfs_types::internal::SetAsideStatus;
 use qsfs_zstor::id::{BackendId, DatafileId, Epoch, Stream, VolumeId};
 use qsfs_zstor::record::EncodingRecord;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// A restored tail has parts of at most the first so many datafiles after its state.
 const TAIL_DATAFILES_MAX: usize = 1_024;
@@ -27,6 +27,8 @@ struct SetAside {
     epoch: Epoch,
     /// The datafiles that a writer may still commit a second time; see [`take_from_tail`].
     in_tail: BTreeSet<DatafileId>,
+    /// The segments of the tail of each state that was set aside, by its number.
+    tails: BTreeMap<u64, Vec<TailSegment>>,
 }
 
 /// The label of the cluster carries these rows.
@@ -99,12 +101,16 @@ pub(in crate::state) fn fall_back<K: Kv>(
         missing: BTreeSet::new(),
         epoch: volume.epoch,
         in_tail: BTreeSet::new(),
+        tails: BTreeMap::new(),
     });
     aside.epoch = volume.epoch.next();
     if tail.as_ref().is_some_and(|segments| !segments.is_empty()) {
         aside.in_tail.extend(added.iter().take(TAIL_DATAFILES_MAX));
     }
     aside.missing.extend(missing);
+    aside
+        .tails
+        .insert(row.next, readable_tail(state, id, missing)?);
     state.put_row(set_aside_key(id), &aside);
     row.changed_ms = Some(now_ms);
     note(state, &volume, &mut row, None, now_ms)?;
@@ -138,6 +144,23 @@ pub(in crate::state) fn fall_back<K: Kv>(
     state.put_row(key(id), &row);
     restore_tail(state, &volume, tail.unwrap_or_default(), missing)?;
     Ok(Applied::Volume(Box::new(volume)))
+}
+
+/// Returns the segments of the present tail. A reader waits for all members of a segment, so the missing ones stay only
+/// where no other is left.
+fn readable_tail<K: Kv>(
+    state: &State<K>,
+    id: VolumeId,
+    missing: &[BackendId],
+) -> Result<Vec<TailSegment>, KvError> {
+    let mut segments = state.tail(id)?.log.segments;
+    let remains = |member: &BackendId| !missing.contains(member);
+    for segment in &mut segments {
+        if segment.members.iter().any(remains) {
+            segment.members.retain(remains);
+        }
+    }
+    Ok(segments)
 }
 
 /// Gives a volume the tail that had continued its head, as far as the remaining backends have it.
@@ -253,6 +276,21 @@ impl<K: Kv> State<K> {
                 state: aside.number,
                 epoch: aside.epoch.0,
             }))
+    }
+
+    /// The segments of the tail that was set aside with the state of this number, or with any state.
+    #[doc(hidden)]
+    pub fn set_aside_segments(
+        &self,
+        id: VolumeId,
+        number: Option<u64>,
+    ) -> Result<Vec<TailSegment>, KvError> {
+        let tails = self
+            .row(&set_aside_key(id))?
+            .into_iter()
+            .flat_map(|aside: SetAside| aside.tails);
+        let wanted = tails.filter(|(of, _)| number.is_none_or(|number| number == *of));
+        Ok(wanted.flat_map(|(_, segments)| segments).collect())
     }
 
     /// The oldest state that a takeover has set aside, and that was not discarded.
