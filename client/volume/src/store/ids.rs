@@ -23,7 +23,8 @@ pub(super) fn first_id_after(last: DatafileId) -> DatafileId {
     DatafileId(last.next().0.max(RANDOM_IDS_FROM) + os_rng().random_range(0..SKIP_MAX))
 }
 
-/// Whether this id means the same bytes in every history of the volume.
+/// Whether this id means the same bytes in every history of the volume. A history that has the datafile from a tail may
+/// have only their beginning.
 pub const fn is_unique(id: DatafileId) -> bool {
     id.0 >= RANDOM_IDS_FROM
 }

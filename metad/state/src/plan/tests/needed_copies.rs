@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::plan::safe_state::{safe_state, safe_state_updates};
-use qsfs_types::api::Head;
+use qsfs_types::api::{Head, SegmentId, TailLog, TailSegment};
 use qsfs_types::internal::{SafeState, StorageClaim, StorageKind};
 
 const AT_BOTH: [u64; 4] = [1, 5, 3, 7];
@@ -344,6 +344,66 @@ fn a_takeover_needs_no_later_key_and_a_discard_drops_lost_records_under_retentio
         takeover: true,
     });
     assert!(refused.unwrap_err().to_string().contains("was lost"));
+}
+
+/// After an early discard, a retained record had the id of a datafile of the restored tail, which blocked all pushes.
+#[test]
+fn a_discard_frees_the_ids_of_a_restored_tail_and_the_tail_that_was_set_aside() {
+    let mut world = World::new();
+    world.skip(0);
+    world.mutate(Mutation::SetRetention {
+        volume: VOLUME,
+        retain_ms: 720 * HOUR_MS,
+    });
+    world.checkpoint(1, &AT_BOTH, []);
+    let epoch = world.epoch;
+    let segments = vec![TailSegment {
+        id: SegmentId { epoch, number: 1 },
+        members: vec![BackendId(3)],
+        required: false,
+        acknowledged: Some(1),
+        last_sequence: None,
+    }];
+    let log = TailLog {
+        epoch,
+        version: 1,
+        writer: None,
+        segments: segments.clone(),
+    };
+    world.mutate(Mutation::SetTailLog {
+        volume: VOLUME,
+        log,
+    });
+    world.commit(2, &AT_BOTH);
+    world.checkpoint(3, &ONLY_AT_LOC1, []);
+    let position = world.safe_state().unwrap().after_loss[0].position;
+    world.mutate(Mutation::FallBack {
+        volume: VOLUME,
+        position,
+        missing: Vec::new(),
+    });
+    let number = world
+        .cluster
+        .state()
+        .set_aside_state(VOLUME)
+        .unwrap()
+        .unwrap()
+        .number;
+    let tail = |world: &World, number| {
+        world
+            .cluster
+            .state()
+            .set_aside_segments(VOLUME, number)
+            .unwrap()
+    };
+    assert_eq!(tail(&world, Some(number)), segments);
+    assert_eq!(tail(&world, Some(number + 1)), []);
+
+    world.mutate(Mutation::DiscardSetAside { volume: VOLUME });
+    assert_eq!(tail(&world, None), []);
+    world.epoch = world.cluster.acquire(1, true).unwrap();
+    world.commit(2, &ONLY_AT_LOC1);
+    assert_eq!(world.places(2), ONLY_AT_LOC1);
 }
 
 /// After a rollback to a state that the second home lacked, no safe state was known, and no takeover mounted.

@@ -25,6 +25,8 @@ struct SetAside {
     missing: BTreeSet<BackendId>,
     /// The epoch that the last fallback began.
     epoch: Epoch,
+    /// The journal to which it went back.
+    head: DatafileId,
     /// The datafiles that a writer may still commit a second time; see [`take_from_tail`].
     in_tail: BTreeSet<DatafileId>,
     /// The segments of the tail of each state that was set aside, by its number.
@@ -100,10 +102,12 @@ pub(in crate::state) fn fall_back<K: Kv>(
         number: row.next,
         missing: BTreeSet::new(),
         epoch: volume.epoch,
+        head: target.head.datafile,
         in_tail: BTreeSet::new(),
         tails: BTreeMap::new(),
     });
     aside.epoch = volume.epoch.next();
+    aside.head = target.head.datafile;
     if tail.as_ref().is_some_and(|segments| !segments.is_empty()) {
         aside.in_tail.extend(added.iter().take(TAIL_DATAFILES_MAX));
     }
@@ -225,12 +229,13 @@ pub(in crate::state) fn take_from_tail<K: Kv>(
 
 /// Lets the states that were set aside expire like all others. The held records that are lost with the backends that
 /// have not returned are deleted at once, because they would keep the volume below its policy for its whole retention.
+/// So are those whose ids a restored tail still needs.
 pub(in crate::state) fn discard<K: Kv>(
     state: &mut State<K>,
     id: VolumeId,
     now_ms: u64,
 ) -> Result<Applied, ApplyCommandError> {
-    state.existing_volume(id)?;
+    let head = state.existing_volume(id)?.head.datafile;
     let (Some(mut aside), Some(mut row)) = (
         state.row::<SetAside>(&set_aside_key(id))?,
         state.retention_row(id)?,
@@ -253,7 +258,9 @@ pub(in crate::state) fn discard<K: Kv>(
         let copies = (record.shards.iter().map(|shard| shard.backend).zip(0..))
             .chain(former.iter().flat_map(tombstones::Tombstone::kept_copies));
         let left = copies.filter(|(backend, _)| !aside.missing.contains(backend));
-        if BTreeSet::from_iter(left.map(|(_, shard)| shard)).len() < record.geometry.data() {
+        let is_lost =
+            BTreeSet::from_iter(left.map(|(_, shard)| shard)).len() < record.geometry.data();
+        if is_lost || (head == aside.head && aside.in_tail.contains(&datafile)) {
             let states = lifetime::Lifetime::of(state, &record)?;
             incomplete.extend((row.oldest..row.next).filter(|number| states.includes(*number)));
             lifetime::free(state, &mut row, &record)?;
