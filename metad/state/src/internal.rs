@@ -1,6 +1,7 @@
 //! What the other crates of QSFS need from this one. It is not offered to other programs, and may change at any time.
 
 pub use crate::fake_metad::FakeMetad;
+pub use crate::plan::limit_shortage::limit_reserve_bytes;
 pub use crate::plan::safe_state::{safe_state, safe_state_updates};
 pub use crate::state::authority::NewAuthority;
 pub use crate::state::volume_rows::VolumeRows;

@@ -26,7 +26,7 @@ mod exposure;
 pub mod facts;
 pub mod free_space;
 pub mod index;
-mod limit_shortage;
+pub(crate) mod limit_shortage;
 mod needed_copies;
 pub mod rebalance;
 pub mod rebuild;

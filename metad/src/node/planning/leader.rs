@@ -19,7 +19,7 @@ use crate::state::ChangedKeys;
 use crate::state::command::Command;
 use crate::state::kv::KvError;
 use crate::state_machine::{StateMachine, StateMachineError};
-use qsfs_metad_state::internal::safe_state_updates;
+use qsfs_metad_state::internal::{limit_reserve_bytes, safe_state_updates};
 use qsfs_proto::api::{AgentOrder, Mutation, RepairChange};
 use qsfs_proto::ticks::round_up;
 use qsfs_zstor::id::VolumeId;
@@ -298,14 +298,14 @@ async fn plan_once(
     Ok(wake_at_ms)
 }
 
-/// The volumes that have less than a quarter of their storage limit left.
+/// The volumes that are about to refuse writes because of their storage limit.
 fn volumes_near_limit(consensus: &Consensus) -> Result<Vec<VolumeId>, KvError> {
     consensus.machine().read(|state| {
         let mut near = Vec::new();
         for volume in state.volumes()? {
             if state
                 .volume_storage(volume.id)?
-                .is_some_and(|storage| storage.free_bytes < storage.piece_bytes_max / 4)
+                .is_some_and(|storage| storage.free_bytes < limit_reserve_bytes(&volume, storage))
             {
                 near.push(volume.id);
             }

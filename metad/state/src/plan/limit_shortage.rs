@@ -7,6 +7,15 @@ use qsfs_types::api::Volume;
 use qsfs_types::internal::VolumeStorage;
 use std::collections::BTreeMap;
 
+/// A volume that has less than this left of its storage limit is about to refuse writes.
+pub fn limit_reserve_bytes(volume: &Volume, storage: VolumeStorage) -> u64 {
+    // Mounts keep a reserve of plaintext, which takes a multiple of that as shards.
+    let geometry = volume.policy.geometry;
+    let plain_bytes = SHORT_BELOW_BYTES + 2 * volume.settings.datafile_bytes;
+    (plain_bytes * geometry.total().div_ceil(geometry.data()) as u64)
+        .min(storage.piece_bytes_max / 10)
+}
+
 /// The bytes that a volume lacks so that its mounts go on taking writes.
 #[derive(Debug, Default)]
 pub(super) struct LimitShortage {
@@ -20,11 +29,7 @@ pub(super) struct LimitShortage {
 impl LimitShortage {
     /// Takes in the present use of the limit. Returns whether any bytes are missing by the claims alone.
     pub(super) fn measure(&mut self, volume: &Volume, storage: VolumeStorage, now_ms: u64) -> bool {
-        // Mounts keep a reserve of plaintext, which takes a multiple of that as shards.
-        let geometry = volume.policy.geometry;
-        let plain_bytes = SHORT_BELOW_BYTES + 2 * volume.settings.datafile_bytes;
-        let reserve_bytes = (plain_bytes * geometry.total().div_ceil(geometry.data()) as u64)
-            .min(storage.piece_bytes_max / 10);
+        let reserve_bytes = limit_reserve_bytes(volume, storage);
         self.freed
             .retain(|_, (_, seen_ms)| now_ms < *seen_ms + COMPACTION_MS);
         let freed_bytes: u64 = self.freed.values().map(|(bytes, _)| bytes).sum();
