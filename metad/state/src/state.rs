@@ -394,6 +394,10 @@ fn run<K: Kv>(
             push_log::update(state, *volume, *keep_from, *copies_deleted_on, now_ms)?;
             Ok(Reply::Applied(Applied::Done))
         }
+        Command::ConfirmRollback(volume, epoch) => {
+            push_log::confirm_rollback(state, *volume, *epoch)?;
+            Ok(Reply::Applied(Applied::Done))
+        }
         Command::SetFailedBackends(failed) => {
             backends::set_failed(state, failed)?;
             Ok(Reply::Applied(Applied::Done))

@@ -54,3 +54,13 @@ pub(crate) async fn wait_until_copied(consensus: &Consensus, network: &Network) 
         );
     }
 }
+
+/// Whether all copies have stored every entry that this node has applied.
+pub(crate) fn have_all_applied_entries(consensus: &Consensus) -> bool {
+    let applied = *consensus.machine().applied_index().borrow();
+    let replication = consensus.raft().data_metrics().borrow().replication.clone();
+    ids(consensus).iter().all(|id| {
+        let matched = replication.as_ref().and_then(|all| *all.get(&id.0)?);
+        matched.is_some_and(|matched| matched.index >= applied)
+    })
+}

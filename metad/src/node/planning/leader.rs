@@ -19,7 +19,7 @@ use crate::state::ChangedKeys;
 use crate::state::command::Command;
 use crate::state::kv::KvError;
 use crate::state_machine::{StateMachine, StateMachineError};
-use qsfs_metad_state::internal::{limit_reserve_bytes, safe_state_updates};
+use qsfs_metad_state::internal::{limit_reserve_bytes, rollback_confirmations, safe_state_updates};
 use qsfs_proto::api::{AgentOrder, Mutation, RepairChange};
 use qsfs_proto::ticks::round_up;
 use qsfs_zstor::id::VolumeId;
@@ -253,13 +253,14 @@ async fn plan_once(
             Ok::<_, KvError>((
                 plan,
                 safe_state_updates(state, &mut term.index, &term.facts)?,
+                rollback_confirmations(state, &term.index)?,
             ))
         })
     });
     let Some(planned) = planned else {
         return Ok(None);
     };
-    let (planned, mut proposals) = planned?;
+    let (planned, mut proposals, confirmations) = planned?;
     announce_changes(memory, &touched);
     let mut wake_at_ms = planned.wake_at_ms.filter(|_| !more);
     if more {
@@ -267,6 +268,12 @@ async fn plan_once(
     }
     proposals.extend(enable_repair_controls(consensus)?);
     let holds_deletions = copies::is_any_silent(consensus, network);
+    if !confirmations.is_empty() && !holds_deletions {
+        match copies::have_all_applied_entries(consensus) {
+            true => proposals.extend(confirmations),
+            false => wake_at_ms = Some(wake_at_ms.unwrap_or(u64::MAX).min(now_ms + RETRY_MS)),
+        }
+    }
     let near_limit = if holds_deletions {
         volumes_near_limit(consensus)?
     } else {

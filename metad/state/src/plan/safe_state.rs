@@ -43,7 +43,7 @@ impl FoundStates {
     }
 }
 
-/// Returns the safe state of a volume, or `None` if no datafile is below the policy.
+/// Returns the safe state of a volume, or `None` if no datafile is below the policy and all homes know its rollbacks.
 pub fn safe_state<K: Kv>(
     state: &State<K>,
     index: &mut Index,
@@ -70,7 +70,7 @@ pub fn safe_state<K: Kv>(
             break;
         }
     }
-    if index.health(id).below_policy == 0 {
+    if index.health(id).below_policy == 0 && state.unconfirmed_rollback(id)?.is_none() {
         index.found_states.remove(&id);
         return Ok(None);
     }
@@ -129,6 +129,25 @@ enum SearchGoal {
     Takeover,
 }
 
+/// Returns each loss with the datafiles of the present that do not survive it. `also` is included even if all do.
+fn open_losses<'a>(
+    index: &'a Index,
+    id: VolumeId,
+    also: Option<&'a NamedLoss>,
+) -> Vec<(&'a NamedLoss, SearchGoal, RecordSet)> {
+    let mut open =
+        Vec::from_iter(also.map(|loss| (loss, SearchGoal::Promise, RecordSet::default())));
+    for (loss, exposed) in index.exposure.of(id) {
+        open.push((loss, SearchGoal::Promise, exposed.certainly.clone()));
+        open.push((
+            loss,
+            SearchGoal::Takeover,
+            exposed.regardless_of_damage.clone(),
+        ));
+    }
+    open
+}
+
 fn search<K: Kv>(
     state: &State<K>,
     index: &Index,
@@ -145,21 +164,12 @@ fn search<K: Kv>(
     if !index.is_complete() {
         return Ok(found);
     }
-    // Each loss has the datafiles of the reached state that do not survive it.
-    let mut open: Vec<_> = index
-        .exposure
-        .of(id)
-        .flat_map(|(loss, exposed)| {
-            [
-                (loss, SearchGoal::Promise, exposed.certainly.clone()),
-                (
-                    loss,
-                    SearchGoal::Takeover,
-                    exposed.regardless_of_damage.clone(),
-                ),
-            ]
-        })
-        .collect();
+    let unconfirmed = state.unconfirmed_rollback(id)?;
+    let main_home = unconfirmed
+        .and(state.main_location()?)
+        .filter(|_| volume.policy.survive_locations > 0)
+        .map(NamedLoss::Location);
+    let mut open = open_losses(index, id, main_home.as_ref());
     let mut released = RecordSet::default();
     let mut all_released = RecordSet::default();
     let mut newer_bytes = 0;
@@ -169,9 +179,12 @@ fn search<K: Kv>(
         if entry.head.datafile == DatafileId(0) {
             break;
         }
-        for (loss, goal, _) in
-            open.extract_if(.., |(.., lacking)| lacking.is_empty() && !entry.is_partial)
-        {
+        let may_promise = main_home.is_none() || Some(position) < unconfirmed;
+        for (loss, goal, _) in open.extract_if(.., |(_, goal, lacking)| {
+            lacking.is_empty()
+                && !entry.is_partial
+                && (may_promise || *goal == SearchGoal::Takeover)
+        }) {
             found.needed.extend(released.clone());
             let left = SurvivingState {
                 location: String::new(),
@@ -253,7 +266,9 @@ pub fn safe_state_updates<K: Kv>(
         .copies_deleted_on
         .retain(|id, _| !is_complete || index.exposure.has(*id));
     for volume in index.volumes().map(|volume| volume.id) {
-        let is_safe = is_complete && !index.exposure.has(volume);
+        let is_safe = is_complete
+            && !index.exposure.has(volume)
+            && state.unconfirmed_rollback(volume)?.is_none();
         let positions = state.push_positions(volume)?;
         let stored = state.copies_deleted_on(volume)?;
         let copies_deleted_on = stored
@@ -276,5 +291,22 @@ pub fn safe_state_updates<K: Kv>(
         }
     }
     commands.retain(|command| facts.can_all_apply(command));
+    Ok(commands)
+}
+
+/// Returns the commands that confirm rollbacks. They may be proposed once the second home has all of this state.
+pub fn rollback_confirmations<K: Kv>(
+    state: &State<K>,
+    index: &Index,
+) -> Result<Vec<Command>, KvError> {
+    let mut commands = Vec::new();
+    for id in index.volumes().map(|volume| volume.id) {
+        if state.unconfirmed_rollback(id)?.is_some() {
+            commands.push(Command::ConfirmRollback(
+                id,
+                state.retention(id)?.rollback_epoch,
+            ));
+        }
+    }
     Ok(commands)
 }

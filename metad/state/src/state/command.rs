@@ -9,7 +9,7 @@ use qsfs_types::api::{
     Applied, AuditEvent, ClusterSettings, KnownClient, Mutation, RepairChange, RequestId, Role,
     ShardReport, Verdict,
 };
-use qsfs_zstor::id::{BackendId, ClusterId, LocationName, MetadId, NodeName, VolumeId};
+use qsfs_zstor::id::{BackendId, ClusterId, Epoch, LocationName, MetadId, NodeName, VolumeId};
 use qsfs_zstor::record::EncodingRecord;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -130,6 +130,9 @@ pub enum Command {
     /// Removes a page of the audit events that have expired by this time, for which the leader has a witness.
     #[doc(hidden)]
     ExpireAuditEvents(u64),
+    /// Notes that the second home knows of the rollbacks of a volume up to this epoch.
+    #[doc(hidden)]
+    ConfirmRollback(VolumeId, Epoch),
 }
 
 impl Command {
@@ -148,6 +151,7 @@ impl Command {
             Self::Mutation(Mutation::ReportMirror { .. }) => 14,
             Self::UpdatePushLog { .. }
             | Self::SetFailedBackends(_)
+            | Self::ConfirmRollback(..)
             | Self::Mutation(Mutation::FallBack { .. } | Mutation::DiscardSetAside { .. }) => 15,
             Self::Mutation(
                 Mutation::SetAccessRule { .. }

@@ -9,7 +9,7 @@ use super::kv::{Kv, KvError, RowKey, prefix_end};
 use super::row::{Key, PAGE_ROWS, Table};
 use super::time_correction::Correction;
 use qsfs_types::api::{Head, TailSegment, Verdict, Volume};
-use qsfs_zstor::id::{BackendId, DatafileId, KeyId, VolumeId};
+use qsfs_zstor::id::{BackendId, DatafileId, Epoch, KeyId, VolumeId};
 use serde::{Deserialize, Serialize};
 use std::ops::Range;
 
@@ -26,6 +26,8 @@ struct PushLog {
     first: u64,
     next: u64,
     copies_deleted_on: Option<BackendId>,
+    /// The position of the first rollback of which a second home may not know.
+    unconfirmed_rollback: Option<u64>,
 }
 
 /// A commit, a release or a step of a rollback.
@@ -110,6 +112,7 @@ impl PushLog {
 
     fn begin<K: Kv>(&mut self, state: &mut State<K>, volume: &Volume, head_ms: u64) {
         self.first = self.next;
+        self.unconfirmed_rollback = None;
         let entry = PushEntry::new(volume, head_ms);
         self.append(state, volume.id, &entry);
     }
@@ -155,6 +158,33 @@ pub(super) fn append<K: Kv>(
     }
     entry.tail = ended_segments(state, id)?;
     log.append(state, id, &entry);
+    Ok(())
+}
+
+/// Notes that the next entry begins a rollback. Unlike a push, that changes no disk, so it survives the loss of the
+/// main home only when the metadata node of the second home has it.
+pub(super) fn begin_rollback<K: Kv>(state: &mut State<K>, id: VolumeId) -> Result<(), KvError> {
+    if let Some(mut log) = state.push_log(id)?
+        && !state.copies()?.is_empty()
+    {
+        log.unconfirmed_rollback.get_or_insert(log.next);
+        state.put_row(prefix(id).done(), &log);
+    }
+    Ok(())
+}
+
+/// Notes that the second home knows of the rollbacks up to this epoch.
+pub(super) fn confirm_rollback<K: Kv>(
+    state: &mut State<K>,
+    id: VolumeId,
+    epoch: Epoch,
+) -> Result<(), KvError> {
+    if let Some(mut log) = state.push_log(id)?
+        && state.retention(id)?.rollback_epoch <= epoch
+    {
+        log.unconfirmed_rollback = None;
+        state.put_row(prefix(id).done(), &log);
+    }
     Ok(())
 }
 
@@ -219,6 +249,11 @@ impl<K: Kv> State<K> {
                 key: format!("entry {position} of the push log of volume {id}"),
                 reason: "it is missing".into(),
             })
+    }
+
+    /// The position of the first rollback of which a second home may not know.
+    pub(crate) fn unconfirmed_rollback(&self, id: VolumeId) -> Result<Option<u64>, KvError> {
+        Ok(self.push_log(id)?.and_then(|log| log.unconfirmed_rollback))
     }
 
     /// The backend that has deleted needed copies for lack of space, since the volume was last at its policy.

@@ -385,3 +385,27 @@ fn a_volume_at_its_storage_limit_can_be_emptied_while_a_home_is_off() {
         (101..=115).collect()
     );
 }
+
+/// The status promised that a rollback survives the loss of the main home, although only that home knew of it.
+#[test]
+fn a_rollback_is_safe_only_when_the_second_home_knows_of_it() {
+    let Some(mut household) = Household::start(HomeLayout::TwoWithOneKit) else {
+        return;
+    };
+    fill(&household, 1, 1);
+    household.run(Ams, "volume set photos --retain 30d").ok();
+    ALBUM.add(&household.mount(), 2);
+    household.push();
+    wait_for("a copy at each home", || household.healed());
+    household.power_off(Par);
+    household.wait_for_backends(Par, ABSENT);
+    let before_ms = household.safe_state()["time_ms"].as_u64().unwrap();
+    ALBUM.add(&household.mount(), 3);
+    household.push();
+    household
+        .run(Ams, "volume rollback photos 1 --takeover --apply")
+        .ok();
+    assert_eq!(household.safe_state()["time_ms"], before_ms);
+    household.power_on(Par, 100.0);
+    wait_for("a safe present", || household.healed());
+}

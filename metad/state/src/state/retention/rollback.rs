@@ -80,6 +80,7 @@ pub(in crate::state) fn begin<K: Kv>(
     };
     let volume = begin_epoch(state, &mut row, volume)?;
     row.alarms.end_undone(&target);
+    push_log::begin_rollback(state, id)?;
     let rollback = Rollback {
         to: number,
         to_ms: target.time_ms,
