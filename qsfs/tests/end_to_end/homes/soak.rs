@@ -1,14 +1,14 @@
 //! Homes are switched off and return over slow lines, while photos are added and deleted.
 //!
 //! At random moments, the disks of all homes but one must give a whole state. That state is never older than the status
-//! has said, or than the state that these disks gave before.
+//! has said, or than the state that these disks gave before. Two homes end with a takeover.
 
 mod history;
 
 use super::album::Album;
 use super::household::{BEYOND_TIMERS, FrozenDisks, HomeLayout, Household};
 use history::AlbumHistory;
-use qsfs_jepsen_tests::lab::LabHost::{self, Ams};
+use qsfs_jepsen_tests::lab::LabHost::{self, Ams, Par};
 use qsfs_jepsen_tests::wait::{PATIENCE, holds};
 use qsfs_jepsen_tests::{wait_for, wait_within};
 use qsfs_volume::store::layout::{DatafileName, Stage};
@@ -168,6 +168,27 @@ impl HomesSoak {
         self.household.restore_line(home);
     }
 
+    /// Loses the main home while the second one catches up. The takeover must mount what the status has promised.
+    fn lose_main_home(&mut self) {
+        self.household.power_off(Par);
+        self.household.wait_for_backends(Par, &["down", "lost"]);
+        self.live(ABSENT_PUSHES);
+        self.household.power_on(Par, 0.5);
+        self.household.wait_for_backends(Par, &["up"]);
+        sleep(BEYOND_TIMERS.mul_f64(self.rng.random()));
+        self.check();
+        self.household.power_off(Ams);
+        let taken = self.household.run(Par, "takeover --data @/data --apply");
+        println!("{}", taken.stdout);
+        taken.ok();
+        let found = ALBUM.read(&self.household.machine(Par).mount());
+        let promised = self.promised;
+        assert!(
+            self.history.accept(&found, promised).is_some(),
+            "push {promised} was promised: {found:?}"
+        );
+    }
+
     /// Checks the disks until all repairs are done. The last push must then survive every loss.
     fn heal(&mut self) {
         wait_within(3 * PATIENCE, "the repairs", || {
@@ -243,6 +264,9 @@ fn soak(layout: HomeLayout) {
     soak.household
         .run(Ams, "fsck photos --kit ~/photos.kit --read-data")
         .ok();
+    if layout == HomeLayout::Two {
+        soak.lose_main_home();
+    }
 }
 
 #[test]
