@@ -217,7 +217,10 @@ impl TailWriter {
         let sites = self.cluster.candidates();
         let is_present = |member: &BackendId| sites.iter().any(|site| site.backend == *member);
         for TailSegment { id, members, .. } in &self.log.segments {
-            let Some(&end) = ends.get(id) else { continue };
+            // The segment of a former writer may also belong to a state that a takeover has set aside.
+            let Some(&end) = ends.get(id).filter(|_| id.epoch == self.log.epoch) else {
+                continue;
+            };
             for member in members.iter().copied().filter(is_present) {
                 let cluster = Arc::clone(&self.cluster);
                 let id = *id;

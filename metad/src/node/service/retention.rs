@@ -4,7 +4,7 @@ use super::Service;
 use crate::state::command::Command;
 use crate::state::retention::RecordView;
 use async_trait::async_trait;
-use qsfs_proto::api::{AuditEvent, MetadError, RetainedState, Retention, VolumeTail};
+use qsfs_proto::api::{AuditEvent, MetadError, RetainedState, Retention, Verdict, VolumeTail};
 use qsfs_proto::client::PAGE_MAX;
 use qsfs_proto::identity::PeerIdentity;
 use qsfs_proto::server::{CallError, RecordPage, RetentionService};
@@ -39,6 +39,17 @@ impl RetentionService for Service {
     ) -> Result<VolumeTail, CallError> {
         let mut tail = VolumeTail::default();
         tail.log.segments = self.read(|state| state.set_aside_segments(volume, number))?;
+        // A mount would wait for every member, and stop at a segment that a later one may repeat.
+        if number.is_some() {
+            let mut backends = self.read(|state| state.backends())?;
+            backends.retain(|backend| backend.verdict < Verdict::Down);
+            tail.log.segments.retain_mut(|segment| {
+                segment
+                    .members
+                    .retain(|member| backends.iter().any(|backend| backend.id == *member));
+                !segment.members.is_empty()
+            });
+        }
         Ok(tail)
     }
 

@@ -8,7 +8,7 @@ use qsfs_jepsen_tests::{wait_for, wait_for_success};
 use std::collections::BTreeSet;
 use std::fs;
 use std::thread::sleep;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 const ALBUM: Album = Album {
     photo_bytes: 1 << 20,
@@ -209,6 +209,9 @@ fn a_state_that_is_set_aside_keeps_its_tail() {
     let Some(mut household) = Household::start(HomeLayout::Two) else {
         return;
     };
+    household
+        .run(Ams, "volume set photos --datafile-size 1MiB")
+        .ok();
     SMALL.add(&household.mount(), 1);
     household.push();
     wait_for("a copy at each home", || household.healed());
@@ -224,7 +227,14 @@ fn a_state_that_is_set_aside_keeps_its_tail() {
         let (found, printed) = household.extract(&household.freeze(), Ams, &SMALL, options);
         holds(found.complete.contains(&UNPUSHED), printed)
     };
-    wait_for("the tail at the second home", || extract(&household, ""));
+    wait_for("the tail at the second home", || {
+        // Only a writer that has something to send moves its tail.
+        fs::File::open(household.mount())
+            .unwrap()
+            .set_modified(SystemTime::now())
+            .unwrap();
+        extract(&household, "")
+    });
     lose_main_home(&mut household);
     assert_eq!(
         SMALL.read(&household.machine(Par).mount()).complete,

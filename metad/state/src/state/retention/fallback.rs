@@ -112,9 +112,7 @@ pub(in crate::state) fn fall_back<K: Kv>(
         aside.in_tail.extend(added.iter().take(TAIL_DATAFILES_MAX));
     }
     aside.missing.extend(missing);
-    aside
-        .tails
-        .insert(row.next, readable_tail(state, id, missing)?);
+    aside.tails.insert(row.next, state.tail(id)?.log.segments);
     state.put_row(set_aside_key(id), &aside);
     row.changed_ms = Some(now_ms);
     note(state, &volume, &mut row, None, now_ms)?;
@@ -148,23 +146,6 @@ pub(in crate::state) fn fall_back<K: Kv>(
     state.put_row(key(id), &row);
     restore_tail(state, &volume, tail.unwrap_or_default(), missing)?;
     Ok(Applied::Volume(Box::new(volume)))
-}
-
-/// Returns the segments of the present tail. A reader waits for all members of a segment, so the missing ones stay only
-/// where no other is left.
-fn readable_tail<K: Kv>(
-    state: &State<K>,
-    id: VolumeId,
-    missing: &[BackendId],
-) -> Result<Vec<TailSegment>, KvError> {
-    let mut segments = state.tail(id)?.log.segments;
-    let remains = |member: &BackendId| !missing.contains(member);
-    for segment in &mut segments {
-        if segment.members.iter().any(remains) {
-            segment.members.retain(remains);
-        }
-    }
-    Ok(segments)
 }
 
 /// Gives a volume the tail that had continued its head, as far as the remaining backends have it.
