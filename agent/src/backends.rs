@@ -9,6 +9,7 @@ use parking_lot::Mutex;
 use qsfs_disk::internal::DirectoryDevice;
 use qsfs_metrics::gauges;
 use qsfs_proto::api::BackendFacts;
+use qsfs_proto::internal::AbsentTails;
 use qsfs_zstor::id::BackendId;
 use std::sync::Arc;
 use std::time::Duration;
@@ -63,6 +64,11 @@ pub(crate) trait HealthProbe: Send + Sync + 'static {
     /// The directory of the backend, if the agent hosts it.
     fn path(&self) -> String {
         String::new()
+    }
+
+    /// Returns a report if a directory with tails cannot be read. It reads no disk.
+    fn absent_tails(&self) -> Option<AbsentTails> {
+        None
     }
 }
 
@@ -139,6 +145,7 @@ impl OwnBackend {
             unsafe_filesystem: device.unsafe_filesystem.unwrap_or_default(),
             path: self.probe.path(),
             is_resting: usage.is_resting,
+            absent_tails: self.probe.absent_tails(),
         };
         set_gauges(&facts);
         facts

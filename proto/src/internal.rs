@@ -9,7 +9,8 @@ pub use crate::join::keys::with_saved_keys;
 pub use crate::join::preview::preview;
 pub use crate::signatures::{Signatures, UnknownSignatures};
 pub use qsfs_types::internal::{
-    BackendClaim, ClusterClock, Homes, JoinPreview, MIRROR_CHECK_EVERY_MS, MirrorReport,
-    PUT_OFF_MAX, PreviewRequest, SafeState, SetAsideStatus, StorageClaim, StorageKind,
-    SurvivingState, TimeGap, VolumeStorage, WitnessedTime, with_local_admin,
+    AbsentTails, BackendClaim, ClusterClock, Homes, JoinPreview, MIRROR_CHECK_EVERY_MS,
+    MirrorReport, PUT_OFF_MAX, PreviewRequest, SafeState, SetAsideStatus, StorageClaim,
+    StorageKind, SurvivingState, TimeGap, VolumeSegment, VolumeStorage, WitnessedTime,
+    with_local_admin,
 };

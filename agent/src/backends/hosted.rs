@@ -38,6 +38,7 @@ use qsfs_disk::atomic_file::{self, FileMode};
 use qsfs_disk::internal::OwnerGuard;
 use qsfs_proto::api::Secret;
 use qsfs_proto::backoff::Backoff;
+use qsfs_proto::internal::AbsentTails;
 use qsfs_tail::protocol::ReplicaError;
 use qsfs_zdb::engine::{Engine, EngineError, Mode, Namespace, NamespaceOptions, NamespaceSettings};
 use qsfs_zstor::id::{ClusterId, LocationName, NodeName};
@@ -690,6 +691,10 @@ impl HealthProbe for HostedProbe {
             }),
             Err(error) => Err(BackendProblem::ProbeAborted(Arc::new(error))),
         }
+    }
+
+    fn absent_tails(&self) -> Option<AbsentTails> {
+        self.0.tails().ok()?.absent()
     }
 }
 

@@ -26,6 +26,7 @@ use parking_lot::RwLock;
 pub(crate) use place::SegmentKey;
 use place::TailPlace;
 use qsfs_disk::atomic_file::{self, FileMode};
+use qsfs_proto::internal::{AbsentTails, VolumeSegment};
 use qsfs_tail::internal::{ELSEWHERE_FILE, encode_elsewhere, read_elsewhere};
 use qsfs_tail::protocol::{ReplicaAction, ReplicaAnswer, ReplicaError, ReplicaRequest};
 use qsfs_tail::replica::ReplicaStore;
@@ -37,6 +38,8 @@ use std::time::{Duration, Instant};
 
 /// Time for which the SSD is not tried after a failure. Each change of place costs the writer a segment and a push.
 const RETRY_AFTER: Duration = Duration::from_secs(600);
+/// Limit on the segments in a heartbeat. metad takes any further segment for absent.
+const REPORTED_SEGMENTS_MAX: usize = 256;
 
 #[derive(Default)]
 struct OtherPlaces {
@@ -189,6 +192,33 @@ impl BackendTails {
              there before a takeover",
             missing.dir.parent().unwrap_or(&missing.dir).display()
         ))
+    }
+
+    /// Notices the places that have vanished or returned while nobody used them.
+    pub(crate) fn check_places(&self) {
+        let listed = self.others.read().listed.clone();
+        for place in listed.iter().filter(|place| place.may_exist()) {
+            place.try_open();
+        }
+    }
+
+    /// Returns a report for metad if a place cannot be read. It does not block.
+    pub(crate) fn absent(&self) -> Option<AbsentTails> {
+        let places = self.places();
+        let dir = &places
+            .iter()
+            .find(|place| place.present_store().is_none())?
+            .dir;
+        let stores = places.iter().filter_map(|place| place.present_store());
+        let segments = stores
+            .flat_map(ReplicaStore::segments)
+            .take(REPORTED_SEGMENTS_MAX);
+        Some(AbsentTails {
+            dir: dir.parent().unwrap_or(dir).display().to_string(),
+            readable: segments
+                .map(|(volume, id)| VolumeSegment { volume, id })
+                .collect(),
+        })
     }
 
     fn note_failure(&self, place: &TailPlace, error: &ReplicaError) {

@@ -45,6 +45,9 @@ pub fn may_still_fail(volume: &VolumeStatus) -> String {
 
 /// Describes the written data of a volume that exists only on its writer.
 pub fn at_risk(volume: &VolumeStatus) -> String {
+    if volume.tail_absent {
+        return "changes that were not pushed, because a tail is on an absent disk".to_owned();
+    }
     let amount = match volume.at_risk_bytes {
         0 if volume.at_risk_unknown => {
             return "unknown, because the writer has not reported lately".to_owned();

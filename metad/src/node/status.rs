@@ -1,6 +1,7 @@
 //! Gathers the cluster status, whose format is a contract for scripts. [`findings`] decides what the facts mean,
 //! without I/O.
 
+mod absent_tails;
 pub mod certificates;
 mod clocks;
 pub mod findings;
@@ -48,7 +49,7 @@ use margin::FailureDomains;
 use qsfs_proto::api::Drills;
 use qsfs_proto::api::{Absence, RepairControls, Role};
 use qsfs_proto::api::{Backend, BackendFacts, Member, Volume};
-use qsfs_proto::api::{ClientReport, FollowerReport};
+use qsfs_proto::api::{ClientReport, FollowerReport, TailSegment};
 use qsfs_proto::clock;
 use qsfs_proto::identity::PeerIdentity;
 use qsfs_proto::internal::{MirrorReport, with_local_admin};
@@ -96,6 +97,7 @@ struct StateView {
     backends: Vec<(Backend, BackendLoad)>,
     /// The volumes whose tails a backend holds.
     tails: BTreeMap<BackendId, Vec<Volume>>,
+    segments: BTreeMap<qsfs_zstor::id::VolumeId, Vec<TailSegment>>,
     stranded: BTreeMap<qsfs_zstor::id::VolumeId, Vec<StrandedReport>>,
     mirrors: BTreeMap<qsfs_zstor::id::VolumeId, Vec<MirrorReport>>,
     safe_state_findings: BTreeMap<qsfs_zstor::id::VolumeId, Vec<Finding>>,
@@ -191,6 +193,7 @@ pub(super) async fn gather(
 fn state_view(state: &State<&Rows>, now_ms: u64) -> Result<StateView, KvError> {
     let mut volumes = Vec::new();
     let mut kits = Vec::new();
+    let mut segments = BTreeMap::new();
     let mut stranded = BTreeMap::new();
     let mut mirrors = BTreeMap::new();
     let mut set_aside = BTreeMap::new();
@@ -202,6 +205,7 @@ fn state_view(state: &State<&Rows>, now_ms: u64) -> Result<StateView, KvError> {
                 .map(|aside| (volume.id, aside)),
         );
         safe_state_findings.insert(volume.id, safe_state::find(state, &volume)?);
+        segments.insert(volume.id, state.tail(volume.id)?.log.segments);
         stranded.insert(volume.id, state.stranded_reports(volume.id)?);
         mirrors.insert(volume.id, state.mirror_reports(volume.id)?);
         let totals = state.volume_totals(volume.id)?;
@@ -236,6 +240,7 @@ fn state_view(state: &State<&Rows>, now_ms: u64) -> Result<StateView, KvError> {
         kits,
         backends,
         tails: state.tails_by_backend()?,
+        segments,
         stranded,
         mirrors,
         safe_state_findings,
@@ -373,7 +378,7 @@ fn assemble(
 ) -> Status {
     let domains = FailureDomains::new(&state.backends, &view.facts, members, nodes);
     let layout = Layout::new(members, nodes, &state.copies, &state.backends);
-    let volumes: Vec<_> = state
+    let mut volumes: Vec<_> = state
         .volumes
         .iter()
         .map(|(volume, totals, drills)| {
@@ -398,6 +403,7 @@ fn assemble(
             inputs
         })
         .collect();
+    let absent_tails = absent_tails::mark(&mut volumes, state, &view.facts);
     let mut resilver = pauses::with_controls(view.resilver.clone(), &state.controls);
     resilver.absences.clone_from(&state.absences);
     let inputs = StatusInputs {
@@ -424,6 +430,7 @@ fn assemble(
     recovery::find(&inputs, &view.stored_backup, &mut found);
     pauses::find(&state.controls, now_ms, &mut found);
     found.extend(full_in_s.and_then(forecast::find));
+    found.extend(absent_tails);
     tails::find_blocked_drains(&inputs, &state.tails, &mut found);
     state.retention.find_in_cluster(&mut found);
     for (volume, ..) in &state.volumes {
@@ -579,6 +586,7 @@ fn volume_inputs(
             retention: None,
             mirrors: Vec::new(),
             set_aside: None,
+            tail_absent: false,
             safe_state: view.safe_states.get(&volume.id).cloned(),
             loss_budget: health.budget().unwrap_or(untouched),
             may_still_fail: None,

@@ -13,8 +13,8 @@ use crate::api::{
     TokenInfo, UploadReport, Verdict, Volume, VolumeSettings, VolumeTail,
 };
 use crate::internal::{
-    BackendClaim, MirrorReport, SafeState, SetAsideStatus, StorageClaim, StorageKind,
-    SurvivingState, VolumeStorage,
+    AbsentTails, BackendClaim, MirrorReport, SafeState, SetAsideStatus, StorageClaim, StorageKind,
+    SurvivingState, VolumeSegment, VolumeStorage,
 };
 use crate::query::{Answer, Query};
 use crate::server::{CallError, RequestId};
@@ -414,6 +414,8 @@ arb_struct!(Backend {
     verdict_since_ms,
     intent,
 });
+arb_struct!(AbsentTails { dir, readable });
+arb_struct!(VolumeSegment { volume, id });
 arb_struct!(BackendFacts {
     backend,
     healthy,
@@ -434,6 +436,7 @@ arb_struct!(BackendFacts {
     unsafe_filesystem,
     path,
     is_resting,
+    absent_tails,
 });
 arb_struct!(AddressCheck {
     agent,
@@ -602,6 +605,7 @@ arb_struct!(SafeState {
 arb_struct!(VolumeStatus {
     safe_state,
     set_aside,
+    tail_absent,
     mirrors,
     to_reencode,
     name,

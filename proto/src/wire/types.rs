@@ -10,8 +10,8 @@ use crate::api::{
     TailSegment, TokenInfo, UploadReport, Verdict, Volume, VolumeSettings, VolumeTail,
 };
 use crate::internal::{
-    BackendClaim, MirrorReport, SafeState, SetAsideStatus, StorageClaim, StorageKind,
-    SurvivingState, TimeGap, VolumeStorage, WitnessedTime,
+    AbsentTails, BackendClaim, MirrorReport, SafeState, SetAsideStatus, StorageClaim, StorageKind,
+    SurvivingState, TimeGap, VolumeSegment, VolumeStorage, WitnessedTime,
 };
 use crate::raft::RaftRpc;
 use crate::status::{
@@ -293,6 +293,8 @@ wire_struct!(Backend {
     verdict_since_ms,
     intent,
 });
+wire_struct!(AbsentTails { dir, readable });
+wire_struct!(VolumeSegment { volume, id });
 wire_struct!(BackendFacts {
     backend,
     healthy,
@@ -313,6 +315,7 @@ wire_struct!(BackendFacts {
     unsafe_filesystem,
     path,
     is_resting,
+    absent_tails,
 });
 wire_struct!(AddressCheck {
     agent,
@@ -510,6 +513,7 @@ wire_struct!(SafeState {
 wire_struct!(VolumeStatus {
     safe_state,
     set_aside,
+    tail_absent,
     mirrors,
     name,
     policy,

@@ -20,7 +20,7 @@ mod settings;
 mod shared;
 pub(crate) mod storage_limit;
 mod stranded;
-mod tail;
+pub(crate) mod tail;
 mod volume;
 
 pub use access::{

@@ -141,7 +141,8 @@ pub struct VolumeStatus {
     pub at_risk_bytes: u64,
     /// Age of the oldest of these bytes in seconds.
     pub at_risk_age_s: u64,
-    /// The answering metad node has no report of the writer yet, so the amount and the age may be higher.
+    /// The amount and the age may be higher, because the answering metad node has no report of the writer yet, or
+    /// because of `tail_absent`.
     #[serde(default)]
     pub at_risk_unknown: bool,
     /// Further failures that the data of the volume survives.
@@ -197,6 +198,9 @@ pub struct VolumeStatus {
     /// What takeovers have set aside, until it is discarded.
     #[serde(default)]
     pub set_aside: Option<crate::internal::SetAsideStatus>,
+    /// A part of the tail may be only on an absent disk. Its size is not known, so `at_risk_unknown` is set too.
+    #[serde(default)]
+    pub tail_absent: bool,
 }
 
 impl VolumeStatus {

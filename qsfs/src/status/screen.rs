@@ -307,6 +307,7 @@ fn at_risk(volumes: &[VolumeStatus]) -> String {
         all.at_risk_bytes = all.at_risk_bytes.saturating_add(volume.at_risk_bytes);
         all.at_risk_age_s = all.at_risk_age_s.max(volume.at_risk_age_s);
         all.at_risk_unknown |= volume.at_risk_unknown;
+        all.tail_absent |= volume.tail_absent;
     }
     // If a volume with unpushed data has no tail, the sum has no tail either, so all unpushed data counts as at risk.
     let mut written = volumes

@@ -8,6 +8,7 @@ use qsfs_tail::replica::{ReplicaLimits, ReplicaStore};
 use qsfs_zstor::id::VolumeId;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock, mpsc};
 use std::time::{Duration, Instant};
 
@@ -25,6 +26,8 @@ pub(super) struct TailPlace {
     calls: Mutex<Vec<Instant>>,
     /// The backend's own disk may take long to spin up, and the backend's checks notice if it hangs.
     is_own: bool,
+    /// Whether the last check has missed the directory. An open store still lists its segments then.
+    is_gone: AtomicBool,
 }
 
 impl TailPlace {
@@ -47,6 +50,7 @@ impl TailPlace {
             opening: Mutex::default(),
             calls: Mutex::default(),
             is_own,
+            is_gone: AtomicBool::new(false),
         })
     }
 
@@ -64,6 +68,7 @@ impl TailPlace {
             ReplicaLimits::default(),
         )?;
         self.store.get_or_init(|| store);
+        self.is_gone.store(false, Ordering::Relaxed);
         Ok(())
     }
 
@@ -113,7 +118,16 @@ impl TailPlace {
 
     /// Whether the directory exists. A disk that hangs is assumed to have it.
     pub(super) fn may_exist(self: &Arc<Self>) -> bool {
-        self.unless_it_hangs(|place| place.dir.is_dir()) != Ok(false)
+        let is_gone = self.unless_it_hangs(|place| place.dir.is_dir()) == Ok(false);
+        self.is_gone.store(is_gone, Ordering::Relaxed);
+        !is_gone
+    }
+
+    /// Returns the store, unless the place was absent at its last use or check. It does not block.
+    pub(super) fn present_store(&self) -> Option<&ReplicaStore> {
+        self.store
+            .get()
+            .filter(|_| !self.is_gone.load(Ordering::Relaxed))
     }
 
     /// Opens the place if its disk is there. After a failure, the next use tries again.

@@ -244,3 +244,33 @@ fn a_segment_that_a_restored_metad_may_lack_stays_until_a_writer_continues() {
     assert!(!is_needed(2, 1_000), "the backup knows a later writer");
     assert!(!is_needed(1_001, 1_000), "a writer has continued");
 }
+
+#[test]
+fn an_absent_ssd_is_reported_with_the_segments_that_remain() {
+    for restarts in [false, true] {
+        let disks = Disks::new();
+        begin(&disks.start(false), 1);
+        let mut tails = disks.start(true);
+        begin(&tails, 2);
+        assert_eq!(tails.absent(), None);
+
+        fs::rename(disks.path("ssd"), disks.path("unmounted")).unwrap();
+        match restarts {
+            true => tails = disks.start(true),
+            false => tails.check_places(),
+        }
+        let absent = tails.absent().unwrap();
+        assert_eq!(Path::new(&absent.dir), disks.path("ssd"));
+        assert_eq!(
+            absent.readable,
+            [VolumeSegment {
+                volume: VOLUME,
+                id: segment(1)
+            }]
+        );
+
+        fs::rename(disks.path("unmounted"), disks.path("ssd")).unwrap();
+        tails.check_places();
+        assert_eq!(tails.absent(), None);
+    }
+}

@@ -24,7 +24,7 @@ pub fn mirror_state(volume: &VolumeStatus, report: &MirrorReport) -> String {
             .checked_div(report.state_bytes)
             .unwrap_or(0);
         format!("first copy at {percent} %, {left}")
-    } else if report.head == volume.head {
+    } else if report.head == volume.head && !volume.tail_absent {
         format!("current, state of {}", units::since(report.state_ms))
     } else if report.left_bytes > 0 {
         format!("state of {}, {left}", units::since(report.state_ms))

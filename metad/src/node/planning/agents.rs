@@ -296,6 +296,7 @@ pub(crate) fn backend_facts(term: &LeaderTerm, now_ms: u64) -> Vec<BackendFacts>
         // Only the status needs these names, and mounts ask often.
         disks: Vec::new(),
         path: String::new(),
+        absent_tails: None,
         ..facts.clone()
     })
     .collect()

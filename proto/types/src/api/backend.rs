@@ -134,6 +134,9 @@ pub struct BackendFacts {
     /// The agent has a time of day for maintenance, and this is another time. Routine jobs leave the disk alone.
     #[serde(default)]
     pub is_resting: bool,
+    /// Set while a directory with tails cannot be read. Older agents do not report it, and metad does not pass it on.
+    #[serde(default)]
+    pub absent_tails: Option<crate::internal::AbsentTails>,
 }
 
 impl BackendFacts {

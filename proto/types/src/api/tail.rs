@@ -69,6 +69,24 @@ pub struct TailLog {
     pub segments: Vec<TailSegment>,
 }
 
+/// Says that a backend cannot read one of its directories with tails, which is usually on an SSD.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct AbsentTails {
+    /// The directory on the agent's machine.
+    pub dir: String,
+    /// The segments that the backend has in its other directories.
+    pub readable: Vec<VolumeSegment>,
+}
+
+/// Identifies a segment within the cluster.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct VolumeSegment {
+    /// The volume whose tail has the segment.
+    pub volume: VolumeId,
+    /// The segment within that tail.
+    pub id: SegmentId,
+}
+
 /// A request to the writer to leave the volume to a standby.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Handover {

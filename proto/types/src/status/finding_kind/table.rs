@@ -459,4 +459,12 @@ findings! {
         advice: "If the missing disks return, mount the state that the text names, and copy what you need. Then, or if \
             they are lost, run `qsfs takeover --discard-newer --apply`.",
     }
+    TailAbsent {
+        name: "TAIL_ABSENT",
+        section: Data,
+        meaning: "A part of a tail may be only on a disk that its agent cannot read, usually the SSD of `--tails`. \
+            Followers and mirrors lack its changes, and a new writer refuses to mount.",
+        advice: "Mount that disk and restart its agent, or run `qsfs sync` on the machine that wrote the changes. If \
+            both are lost, mount the volume once with `--discard-tail`, which gives the changes up.",
+    }
 }
