@@ -134,6 +134,14 @@ impl HostedHandler {
         Ok(states.any(|state| here.is_some_and(|here| here.location != state.location)))
     }
 
+    async fn check_tail_places(&self) {
+        for backend in self.backends() {
+            if let Ok(tails) = backend.tails() {
+                drop(spawn_blocking(move || tails.check_places()).await);
+            }
+        }
+    }
+
     /// Lets the backends forget the former places of their tails. metad is asked only if there are such places.
     async fn forget_tail_places(&self, client: &MetadClient) {
         let backends: Vec<_> = self.backends.lock().values().cloned().collect();
@@ -182,6 +190,7 @@ impl HostedHandler {
                     }
                 }
             }
+            self.check_tail_places().await;
             self.forget_tail_places(&client).await;
         }
     }
