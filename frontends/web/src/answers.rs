@@ -50,6 +50,11 @@ pub(crate) fn safety(status: &Status) -> (StatusVerdict, String) {
                 "Not all. Recent changes in {names} have not reached the disks of the cluster."
             ),
         )
+    } else if let Some(names) = names(status, |volume| volume.tail_absent) {
+        (
+            Warning,
+            format!("Not all. Recent changes in {names} may be only on a disk that is missing."),
+        )
     } else if has_finding(status, &[FindingKind::DataStranded]) {
         (
             Warning,
@@ -210,4 +215,34 @@ pub(crate) fn tasks(status: &Status) -> Vec<String> {
         tasks.push("Nothing.".to_owned());
     }
     tasks
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use qsfs_proto::status::{QuorumStatus, ResilverStatus, RotStatus, SCHEMA_VERSION};
+
+    #[test]
+    fn files_are_not_called_safe_while_a_tail_is_absent() {
+        let status = Status {
+            schema_version: SCHEMA_VERSION,
+            verdict: StatusVerdict::Warning,
+            findings: Vec::new(),
+            quorum: QuorumStatus::default(),
+            volumes: vec![VolumeStatus {
+                name: "docs".into(),
+                tail_absent: true,
+                ..VolumeStatus::default()
+            }],
+            resilver: ResilverStatus::default(),
+            rot: RotStatus::default(),
+            backends: Vec::new(),
+            last_backup_ms: 0,
+            last_stored_backup_ms: 0,
+            full_in_s: None,
+        };
+        let page = crate::page::overview(&status, &[]);
+        assert!(page.contains("Not all. Recent changes in docs"), "{page}");
+        assert!(page.contains("a tail is on an absent disk"), "{page}");
+    }
 }
