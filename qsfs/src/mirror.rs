@@ -1,5 +1,7 @@
 //! `qsfs mirror`: copies a volume to a directory or a bucket, once or for as long as it runs.
 
+mod unpushed;
+
 use crate::exit::CommandError;
 use crate::output::{notice, print, print_json, printable};
 use crate::units::{self, parse_duration};
@@ -29,6 +31,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
+use unpushed::UnpushedChanges;
 
 const DAY: Duration = Duration::from_secs(24 * 3_600);
 /// A single copy waits this long for the push of a mount on the same machine.
@@ -233,11 +236,20 @@ pub(crate) async fn run(arguments: MirrorArguments, cluster: Option<&Path>) -> a
         .context("interrupted; the same command continues the copy")?
         .map_err(failure)?;
     let report = shown.report();
+    let unpushed = UnpushedChanges::ask(&metad, &arguments.volume).await;
     match arguments.json {
-        true => print_json("mirror", &summary_json(&summary, &report))?,
-        false => print(&describe(&arguments.volume, &address, &summary, &report))?,
+        true => print_json("mirror", &summary_json(&summary, &report, unpushed))?,
+        false => print(&describe(
+            &arguments.volume,
+            &address,
+            &summary,
+            &report,
+            unpushed,
+        ))?,
     }
-    mention_unpushed(&metad, &arguments.volume).await;
+    if let Some(unpushed) = unpushed {
+        notice(&unpushed.describe());
+    }
     if report.emptied_ms > 0 {
         let text = format!(
             "the mirror had lost all its states on {}, and was begun anew. Find out what has deleted them, and run \
@@ -254,6 +266,10 @@ pub(crate) async fn run(arguments: MirrorArguments, cluster: Option<&Path>) -> a
         );
         return Err(CommandError::new(ErrorKind::FindingsRemain, text).into());
     }
+    if unpushed == Some(UnpushedChanges::OnAbsentDisk) {
+        let text = "all that was pushed is copied, but the finding TAIL_ABSENT remains";
+        return Err(CommandError::new(ErrorKind::FindingsRemain, text).into());
+    }
     Ok(())
 }
 
@@ -264,24 +280,6 @@ async fn push_local_mounts(volume: &VolumeName) {
         if let Err(error) = crate::sync::push(dir, PUSH_WAIT_MAX).await {
             tracing::debug!("a mount of this machine has not pushed: {error:#}");
         }
-    }
-}
-
-async fn mention_unpushed(metad: &MetadClient, name: &VolumeName) {
-    let volumes = metad
-        .status()
-        .await
-        .map(|status| status.volumes)
-        .unwrap_or_default();
-    if let Some(volume) = volumes
-        .iter()
-        .find(|one| one.name == name.as_str() && one.at_risk_bytes > 0)
-    {
-        notice(&format!(
-            "the mirror lacks {} of changes that the writer has not pushed yet; to have them too, run `qsfs sync` on \
-             its mount, and repeat this command",
-            units::bytes(volume.at_risk_bytes)
-        ));
     }
 }
 
@@ -304,9 +302,11 @@ fn describe(
     address: &MirrorAddress,
     summary: &RoundSummary,
     report: &MirrorReport,
+    unpushed: Option<UnpushedChanges>,
 ) -> String {
     let Some(state) = summary.state else {
-        return format!("volume {volume} was never written, so there is nothing to copy yet\n");
+        let verb = unpushed.map_or("written", |_| "pushed");
+        return format!("volume {volume} was never {verb}, so there is nothing to copy yet\n");
     };
     let mut text = format!(
         "copied {} ({})\n",
@@ -343,8 +343,9 @@ fn describe(
             counted(report.held_states, "state")
         );
     }
+    let part = unpushed.map_or("the present", |_| "the last push");
     text + &format!(
-        "{address} has the present of {volume} as state {} of {}; it holds {} in {}\n",
+        "{address} has {part} of {volume} as state {} of {}; it holds {} in {}\n",
         state.number,
         units::date(state.time_ms),
         counted(report.states, "state"),
@@ -352,7 +353,11 @@ fn describe(
     )
 }
 
-fn summary_json(summary: &RoundSummary, report: &MirrorReport) -> serde_json::Value {
+fn summary_json(
+    summary: &RoundSummary,
+    report: &MirrorReport,
+    unpushed: Option<UnpushedChanges>,
+) -> serde_json::Value {
     let mut shown = json!(report);
     shown["state"] = json!(summary.state.map(|state| state.number));
     shown["is_new_state"] = json!(summary.is_new);
@@ -362,6 +367,7 @@ fn summary_json(summary: &RoundSummary, report: &MirrorReport) -> serde_json::Va
     shown["expired_states"] = json!(summary.expired_states);
     shown["freed_bytes"] = json!(summary.freed_bytes);
     shown["may_not_delete"] = json!(summary.may_not_delete);
+    shown["may_lack_changes"] = json!(unpushed.is_some());
     shown
 }
 
