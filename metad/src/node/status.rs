@@ -281,7 +281,9 @@ fn leader_view(
             .filter(|process| process.role == "mount")
             .map(|mount| (format!("{}:{}", mount.host, mount.pid), mount.name.clone()))
             .collect(),
-        stored_backup: term.stored_backup.clone(),
+        stored_backup: term
+            .stored_backup
+            .dated_by(wall_ms.saturating_sub_signed(ahead_ms)),
         followers: tails::followers(term.processes.values(), wall_ms),
         shared_mounts: SharedMounts::new(term.processes.values(), wall_ms),
         health: health(&term.index),

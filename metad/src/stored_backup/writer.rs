@@ -12,6 +12,7 @@ use crate::state_machine::StateMachine;
 use futures::future::join_all;
 use qsfs_link::Class;
 use qsfs_proto::api::{Backend, Intent, Secret, Verdict};
+use qsfs_proto::clock::millis;
 use qsfs_proto::internal::PUT_OFF_MAX;
 use qsfs_proto::ticks::next_tick;
 use qsfs_shards::{NewObject, ShardClients};
@@ -50,12 +51,28 @@ const GARBAGE_MAX: usize = 256;
 #[derive(Debug, Clone, Default)]
 pub(crate) struct StoredBackupState {
     pub(crate) newest_ms: u64,
+    /// When the newest backup was stored, if this leader has stored it.
+    pub(crate) stored_at: Option<Instant>,
     /// The volumes whose kits open the label.
     pub(crate) kits: BTreeSet<VolumeId>,
     /// The connected agents that did not store the newest label.
     pub(crate) refusing: BTreeSet<AgentId>,
     /// Since when no backup could be stored, and the last reason.
     pub(crate) failing: Option<(Instant, String)>,
+}
+
+impl StoredBackupState {
+    /// Returns a copy in which the newest backup has its real age at `now_ms`. A backup has the date of its label,
+    /// which never goes back, and so stays in the future after a clock was ahead.
+    pub(crate) fn dated_by(&self, now_ms: u64) -> Self {
+        let stored_ms = self
+            .stored_at
+            .map_or(u64::MAX, |at| now_ms.saturating_sub(millis(at.elapsed())));
+        Self {
+            newest_ms: self.newest_ms.min(stored_ms),
+            ..self.clone()
+        }
+    }
 }
 
 pub(crate) struct BackupWriter {
@@ -308,6 +325,8 @@ impl BackupWriter {
             );
             let refusing = publish(&mut label, backends, &clients).await?;
             self.show(&label, refusing)?;
+            self.memory
+                .with_term(|term| term.stored_backup.stored_at = Some(Instant::now()));
         }
         Ok(())
     }
@@ -496,6 +515,21 @@ fn surplus(backups: &mut Vec<StoredBackup>, now_ms: u64) -> Vec<StoredBackup> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// After a clock was 600 days ahead, every backup was "0 s" old for 600 days.
+    #[test]
+    fn a_backup_with_a_future_date_has_its_real_age() {
+        let shown_ms = |newest_ms| {
+            let state = StoredBackupState {
+                newest_ms,
+                stored_at: Instant::now().checked_sub(Duration::from_secs(5)),
+                ..StoredBackupState::default()
+            };
+            state.dated_by(2 * KEPT_MS).newest_ms
+        };
+        assert!((KEPT_MS..=2 * KEPT_MS - 5_000).contains(&shown_ms(600 * KEPT_MS)));
+        assert_eq!(shown_ms(KEPT_MS), KEPT_MS);
+    }
 
     #[test]
     fn an_idle_cluster_keeps_two_daily_backups() {
