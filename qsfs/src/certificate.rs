@@ -74,18 +74,26 @@ pub(crate) async fn run(
         } => {
             let token = token_file.as_deref().map(crate::token::read_file);
             let token = token.transpose()?;
+            let former = load(of, cluster).ok();
             let renewed = match &of.data {
                 Some(data) => renew_daemon(data, token.as_deref()).await?,
                 None => renew_cluster_file(cluster, token.as_deref(), authority.as_deref()).await?,
             };
-            print(&format!(
-                "renewed the certificate of {} {}; expires {}\n",
-                renewed.role(),
-                renewed.subject(),
-                until(&renewed)?
-            ))
+            print(&describe_renewal(former.as_ref(), &renewed)?)
         }
     }
+}
+
+/// An agent keeps the certificate that ends last, so a renewal may change nothing.
+fn describe_renewal(former: Option<&Identity>, saved: &Identity) -> anyhow::Result<String> {
+    let owner = format!("{} {}", saved.role(), saved.subject());
+    let until = until(saved)?;
+    Ok(match former == Some(saved) {
+        true => format!(
+            "kept the certificate of {owner}, because a new one would end earlier; expires {until}\n"
+        ),
+        false => format!("renewed the certificate of {owner}; expires {until}\n"),
+    })
 }
 
 fn load(of: &IdentityArguments, cluster: Option<&Path>) -> anyhow::Result<Identity> {
@@ -232,4 +240,30 @@ async fn renew_with_token(context: &Context, token: &str) -> anyhow::Result<(Ide
         address: String::new(),
     };
     Ok(join(&token, joiner).await?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use qsfs_proto::ca::CertificateAuthority;
+    use qsfs_proto::renewal::{IdentityDir, IdentityStore as _};
+    use qsfs_zstor::id::ClusterId;
+    use std::time::Duration;
+
+    /// After a clock was ahead, the command said "renewed" although the agent kept its certificate.
+    #[test]
+    fn a_certificate_that_ends_later_is_reported_as_kept() -> anyhow::Result<()> {
+        let authority = CertificateAuthority::create(ClusterId::from_bytes([7; 16]))?;
+        let issue = |days: u64| {
+            authority.issue_for(Role::Agent, "home/nas", Duration::from_secs(days * 86_400))
+        };
+        let dir = tempfile::tempdir()?;
+        let store = IdentityDir(dir.path().to_owned());
+        let former = store.keep(&issue(200)?)?;
+        for (days, word) in [(100, "kept"), (300, "renewed")] {
+            let said = describe_renewal(Some(&former), &store.keep(&issue(days)?)?)?;
+            assert!(said.starts_with(word), "{said}");
+        }
+        Ok(())
+    }
 }

@@ -257,6 +257,12 @@ fn a_start_500_days_ahead_costs_neither_the_certificates_nor_the_audit_log() {
     ams.reboot_wrong_by(0);
     ams.add_state();
     assert!(ams.has_first_event());
+
+    // The command said "renewed" although the agent kept the certificate that ends later.
+    let saved = || Identity::load(&ams.machine.dir().join("data/agent/identity")).unwrap();
+    let former = saved();
+    let said = ams.run("certificate renew --data @/data/agent");
+    assert_eq!(said.starts_with("kept"), saved() == former, "{said}");
 }
 
 /// The homes refused each other's short-lived certificates. So no backup was stored, a takeover left two writers, and
