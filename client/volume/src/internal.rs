@@ -5,6 +5,7 @@ pub use crate::compaction::limit::CompactionLimit;
 pub use crate::control::watch::{WatchedChange, WatchedPath, WatchedPaths};
 pub use crate::lease::holder_id::are_related as is_same_client;
 pub use crate::link_probe::{Direction, PINGS_DEADLINE, rate, round_trip, transfer_time};
+pub use crate::session::sync::ALLOW_DEGRADED_ADVICE;
 pub use crate::store::ids::is_unique;
 pub use crate::stranded::queued::{queue_bytes, queue_dir, stranded_trees, unexported_trees};
 pub use crate::volume::unshared::{UnsharedCalls, UnsharedFile};

@@ -40,7 +40,7 @@ mod snapshots;
 mod space_report;
 mod stranded;
 mod suspension;
-mod sync;
+pub(crate) mod sync;
 mod task;
 #[cfg(test)]
 mod tests;

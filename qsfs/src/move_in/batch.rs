@@ -10,6 +10,7 @@ use crate::output::notice;
 use crate::units;
 use anyhow::Context as _;
 use qsfs_volume::control::{self, Client, ControlError, MountLocation, requests};
+use qsfs_volume::internal::ALLOW_DEGRADED_ADVICE;
 use std::fs::Metadata;
 use std::os::unix::fs::MetadataExt as _;
 use std::sync::OnceLock;
@@ -41,7 +42,7 @@ fn check_mounted(mount: &MountLocation) -> anyhow::Result<()> {
 /// The mount takes every caller for `qsfs sync`, and advises an option that a move does not have.
 fn without_advice_for_sync(mut error: ControlError) -> ControlError {
     if let ControlError::Refused { text, .. } = &mut error
-        && let Some(advice) = text.find(". With --allow-degraded")
+        && let Some(advice) = text.find(ALLOW_DEGRADED_ADVICE)
     {
         text.truncate(advice);
     }
@@ -227,4 +228,28 @@ fn remove_originals(
         .into_iter()
         .map(|result| result.into_inner().expect("every file was compared"))
         .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use qsfs_volume::session::SyncError;
+
+    #[test]
+    fn a_move_does_not_advise_an_option_of_sync() {
+        let present = SyncError::BelowPolicy {
+            datafiles: 2,
+            missing: "a disk".into(),
+        };
+        let released = "when that is possible. With --allow-degraded this counts as success";
+        for text in [present.to_string(), released.to_owned()] {
+            let refused = ControlError::Refused {
+                code: "POLICY".into(),
+                text,
+                exit_code: present.kind().exit_code(),
+            };
+            let shown = without_advice_for_sync(refused).to_string();
+            assert!(shown.ends_with("when that is possible"), "{shown}");
+        }
+    }
 }

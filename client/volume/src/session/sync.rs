@@ -25,6 +25,10 @@ const OLDER: &str = "backends that hold shards of them are down or lost: see `qs
 /// Time between checks whether re-silvering has finished.
 const POLICY_LOOK_EVERY: Duration = Duration::from_millis(500);
 
+/// The end of the text of [`SyncError::BelowPolicy`], which commands without this option remove. The control socket
+/// carries the error as one text, and released mounts send these very words.
+pub const ALLOW_DEGRADED_ADVICE: &str = ". With --allow-degraded this counts as success";
+
 /// Why a sync did not succeed.
 #[derive(Debug, thiserror::Error)]
 pub enum SyncError {
@@ -40,7 +44,7 @@ pub enum SyncError {
     /// Everything is committed, some of it below policy.
     #[error(
         "everything is committed, but {datafiles} datafiles are below policy ({missing}); they are re-silvered when \
-         that is possible. With --allow-degraded this counts as success"
+         that is possible{ALLOW_DEGRADED_ADVICE}"
     )]
     BelowPolicy {
         /// The number of datafiles below policy.
