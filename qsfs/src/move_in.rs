@@ -22,6 +22,7 @@ mod destination;
 mod directories;
 mod kept;
 mod ledger;
+mod nfs4_acl;
 mod overlays;
 mod own_data;
 mod parents;
@@ -57,6 +58,9 @@ pub(crate) struct MoveArguments {
     /// Also move files of which the kernel cannot tell whether they are in use, as on NFS, SMB and FUSE
     #[arg(long)]
     assume_idle: bool,
+    /// Also move files whose NFSv4 ACL keeps out users whom their mode admits. Only the mode protects the copies
+    #[arg(long)]
+    drop_nfs4_acls: bool,
 }
 
 pub(crate) fn run(arguments: &MoveArguments) -> anyhow::Result<()> {
@@ -85,7 +89,7 @@ fn move_tree(arguments: &MoveArguments) -> anyhow::Result<()> {
     let own_data = OwnData::new(&report.state_dir);
     let trees = pool::branches(&source, &root)?
         .into_iter()
-        .map(|branch| SourceTree::open(branch, &source, &own_data, arguments.assume_idle))
+        .map(|branch| SourceTree::open(branch, &source, &own_data, arguments))
         .collect::<anyhow::Result<Vec<_>>>()?;
     parents::create(&source, &root)?;
     let destination = Destination::new(&source, root, &mount.root, report.shared.is_some())?;

@@ -12,7 +12,7 @@ const XATTR_BYTES_MAX: usize = 64 << 10;
 /// The extended attribute of a directory that a move is filling.
 pub(super) const UNFINISHED: &str = "user.qsfs.move";
 /// Extended attributes with these prefixes describe the filesystem, and not the file. NFSv4 shows every mode as an
-/// ACL in a format of its own.
+/// ACL in a format of its own, which [`super::nfs4_acl`] judges.
 const LOCAL_XATTRS: [&str; 3] = ["btrfs.", "security.selinux", "system.nfs4_"];
 const ACCESS_ACL: &[u8] = b"system.posix_acl_access";
 const DEFAULT_ACL: &[u8] = b"system.posix_acl_default";
@@ -121,13 +121,19 @@ pub(super) fn copy_times(original: &Metadata, to: &Path) -> io::Result<()> {
     set_times(to, accessed(original), Some(modified(original)))
 }
 
-/// Returns the names of the extended attributes that a move keeps, in the order in which they can be set.
-fn xattr_names(path: &Path) -> io::Result<Vec<Vec<u8>>> {
+/// Returns the names of all extended attributes, each followed by a zero byte.
+pub(super) fn xattr_list(path: &Path) -> io::Result<Vec<u8>> {
     let mut list = vec![0; XATTR_BYTES_MAX];
     let bytes = match rustix::fs::llistxattr(path, &mut list[..]) {
         Err(Errno::NOTSUP) => 0,
         listed => listed?,
     };
+    list.truncate(bytes);
+    Ok(list)
+}
+
+/// Returns the names of the extended attributes that a move keeps, in the order in which they can be set.
+fn xattr_names(path: &Path) -> io::Result<Vec<Vec<u8>>> {
     let is_wanted = |name: &&[u8]| {
         !name.is_empty()
             && *name != UNFINISHED.as_bytes()
@@ -135,7 +141,7 @@ fn xattr_names(path: &Path) -> io::Result<Vec<Vec<u8>>> {
                 .iter()
                 .any(|prefix| name.starts_with(prefix.as_bytes()))
     };
-    let mut names: Vec<_> = list[..bytes]
+    let mut names: Vec<_> = xattr_list(path)?
         .split(|byte| *byte == 0)
         .filter(is_wanted)
         .map(<[u8]>::to_vec)

@@ -58,6 +58,11 @@ pub(super) enum Kept {
     )]
     MoreOpen(PathBuf),
     #[error(
+        "its NFSv4 ACL cannot be kept, and its mode alone may admit more users; replace the ACL by a mode, or add \
+         --drop-nfs4-acls"
+    )]
+    Nfs4Acl,
+    #[error(
         "{} lacks its ACLs or extended attributes; copy them, or remove the empty original with `rmdir`",
         .0.display()
     )]

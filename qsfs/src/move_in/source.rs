@@ -2,8 +2,8 @@
 
 use super::kept::Kept;
 use super::own_data::OwnData;
-use super::pool;
 use super::usage::{FileUsers, LeaseRule};
+use super::{MoveArguments, nfs4_acl, pool};
 use crate::mount_users::Device;
 use anyhow::{Context as _, bail, ensure};
 use qsfs_fuse_client::internal::MountId;
@@ -26,6 +26,7 @@ pub(super) struct SourceTree {
     pub(super) users: FileUsers,
     /// Whether its filesystem may show the files of another one, which could be the volume.
     pub(super) is_view: bool,
+    pub(super) drop_nfs4_acls: bool,
     mount: MountId,
     _lock: File,
 }
@@ -35,8 +36,13 @@ impl SourceTree {
         root: PathBuf,
         source: &Path,
         own_data: &OwnData,
-        assume_idle: bool,
+        arguments: &MoveArguments,
     ) -> anyhow::Result<Self> {
+        let MoveArguments {
+            assume_idle,
+            drop_nfs4_acls,
+            ..
+        } = *arguments;
         let shown = root.display();
         let lock = File::open(&root).with_context(|| format!("opening {shown}"))?;
         let mount = MountId::of(&root).with_context(|| format!("finding the mount of {shown}"))?;
@@ -82,6 +88,7 @@ impl SourceTree {
                 bail!("{shown} stays: {why}");
             }
         }
+        nfs4_acl::check_parents(&root, drop_nfs4_acls)?;
         if let Err(TryLockError::WouldBlock) = lock.try_lock() {
             bail!("another `qsfs move` is moving {shown}");
         }
@@ -91,6 +98,7 @@ impl SourceTree {
             users,
             pooled,
             is_view,
+            drop_nfs4_acls,
             mount,
             _lock: lock,
         })

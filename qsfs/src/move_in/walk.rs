@@ -10,7 +10,7 @@ use super::kept::{Kept, require};
 use super::ledger::{MoveLedger, NotedName};
 use super::own_data::{OwnData, why_file_is_needed};
 use super::source::SourceTree;
-use super::{aside, attributes, directories, stamp};
+use super::{aside, attributes, directories, nfs4_acl, stamp};
 use std::fs::{self, File, Metadata, ReadDir};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::MetadataExt as _;
@@ -87,7 +87,14 @@ impl<'a> Walk<'a> {
             Ok((None, found)) if found.nlink() > 1 => {
                 self.ledger.note_link(self.earlier.len(), name, &found)
             }
-            Ok((None, found)) => self.batch.add(vec![name], found),
+            Ok((None, found)) => self.file(vec![name], found),
+        }
+    }
+
+    fn file(&mut self, names: Vec<MovedName>, original: Metadata) -> anyhow::Result<()> {
+        match nfs4_acl::check(&names[0].from, &original, self.tree.drop_nfs4_acls) {
+            Ok(()) => self.batch.add(names, original),
+            Err(why) => self.ledger.leave_file(&names, &why),
         }
     }
 
@@ -158,6 +165,7 @@ impl<'a> Walk<'a> {
         original: &Metadata,
     ) -> Result<(ReadDir, Option<ViewProbe>), Kept> {
         self.tree.users.check_layers(&name.from)?;
+        nfs4_acl::check(&name.from, original, self.tree.drop_nfs4_acls)?;
         directories::prepare(name, original, self.destination)?;
         // A pool shows a directory with the rights that it has on its first branch.
         let below = name
@@ -216,7 +224,7 @@ impl<'a> Walk<'a> {
             match require(bytes <= LINK_PATHS_BYTES_MAX, Kept::TooManyLinks)
                 .and_then(|()| linked_file(&first, &names))
             {
-                Ok(original) => self.batch.add(names, original)?,
+                Ok(original) => self.file(names, original)?,
                 Err(why) => ledger.leave_file(&names, &why)?,
             }
         }
