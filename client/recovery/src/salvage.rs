@@ -9,6 +9,8 @@ pub(crate) mod branches;
 pub(crate) mod chain;
 mod history;
 pub(crate) mod meta_file;
+#[cfg(test)]
+mod tests;
 
 pub use history::{HistorySources, SalvagedHistory};
 

@@ -2,6 +2,7 @@
 //! the same with services, a container and slow links.
 
 mod absence;
+mod absent_ssd;
 mod album;
 mod household;
 mod machine;

@@ -120,3 +120,18 @@ pub fn short_action(request: &[u8]) -> Option<ReplicaAction> {
     let start = &request[..request.len().min(SHORT_REQUEST_BYTES)];
     Some(postcard::from_bytes::<ReplicaRequest>(start).ok()?.action)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// With other words or a variant of its own, a mount of another version would give such a tail up.
+    #[test]
+    fn an_absent_disk_keeps_its_wire_form() {
+        let wire = b"\x03\x2aits copy may be on an absent disk, in /ssd";
+        assert_eq!(encode(&ReplicaError::absent("/ssd".as_ref())), wire[..]);
+        assert!(decode::<ReplicaError>(wire).is_ok_and(|error| error.is_absent()));
+        assert!(!ReplicaError::Unknown.is_absent());
+        assert!(!ReplicaError::failed("the disk does not answer").is_absent());
+    }
+}

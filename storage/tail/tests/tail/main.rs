@@ -4,4 +4,5 @@
 
 mod formats;
 mod simulation;
+mod trim;
 mod world;

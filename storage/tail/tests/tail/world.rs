@@ -44,6 +44,8 @@ pub(crate) struct WorldState {
     pub(crate) committed: Journal,
     /// Even backends are at one location, odd ones at the other.
     pub(crate) cut_location: Option<u64>,
+    /// Writers take this backend for absent, although requests would reach it.
+    pub(crate) unlisted: Option<BackendId>,
     backends: BTreeMap<u64, (SimMedia, ReplicaStore)>,
 }
 
@@ -145,6 +147,7 @@ impl SimulatedCluster {
             log: TailLog::default(),
             committed: Vec::new(),
             cut_location: None,
+            unlisted: None,
             backends: BTreeMap::new(),
         };
         state.replace_disks(0);
@@ -198,6 +201,7 @@ impl TailCluster for SimulatedCluster {
 
     fn candidates(&self) -> Vec<Site> {
         (0..4)
+            .filter(|id| self.0.lock().unlisted != Some(BackendId(*id)))
             .map(|id| Site {
                 backend: BackendId(id),
                 location: format!("loc{}", id % 2).parse().unwrap(),
