@@ -93,6 +93,21 @@ impl TailWriter {
         self.uncommitted.values().map(|entries| entries.bytes).sum()
     }
 
+    /// Whether the members of the open segment could all fail together, and [`Self::open`] would try safer ones now.
+    #[doc(hidden)]
+    pub fn can_improve(&self) -> bool {
+        let due = self
+            .open
+            .as_ref()
+            .filter(|open| !open.redundant && open.chosen_at.elapsed() >= IMPROVE_EVERY);
+        due.is_some_and(|open| {
+            let sites = self.cluster.candidates();
+            sites
+                .iter()
+                .any(|site| are_apart(&sites[0], site, open.demand.across_locations))
+        })
+    }
+
     /// Makes sure that a segment is open, on the best available members. Returns true if the new segment is safer than
     /// the previous segment. The caller must then send everything from the head again, because an entry is of no use
     /// without the entries before it.
@@ -101,18 +116,12 @@ impl TailWriter {
             self.close();
             self.quality = (false, false);
         }
+        let can_improve = self.can_improve();
         if let Some(open) = &mut self.open {
-            if open.redundant || open.chosen_at.elapsed() < IMPROVE_EVERY {
+            if !can_improve {
                 return Ok(false);
             }
             open.chosen_at = Instant::now();
-            let sites = self.cluster.candidates();
-            if !sites
-                .iter()
-                .any(|site| are_apart(&sites[0], site, demand.across_locations))
-            {
-                return Ok(false);
-            }
         }
         if self.needed_segments().len() >= SEGMENTS_MAX {
             return Err(TailError::Limit);

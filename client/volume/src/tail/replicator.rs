@@ -198,7 +198,9 @@ impl Replicator {
             state.on = on;
             if remote { state.durable } else { state.sent }
         });
-        if !on || (self.round.is_none() && reached >= newest) {
+        // A home that has returned gets the tail even if nothing new is written.
+        let is_done = reached >= newest && (is_pushed || !self.writer.can_improve());
+        if !on || (self.round.is_none() && is_done) {
             self.round = None;
             self.progress.with(|state| state.unsent_since_ms = begun_ms);
             return Ok(());

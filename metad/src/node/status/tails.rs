@@ -1,5 +1,6 @@
 //! Findings about the tails and the followers of volumes.
 
+use super::StateView;
 use super::findings::StatusInputs;
 use qsfs_proto::api::{FollowerReport, Intent, ProcessReport, Volume};
 use qsfs_proto::status::{Finding, FindingKind, StatusVerdict, VolumeStatus, holds_tails};
@@ -83,6 +84,24 @@ pub(super) fn find(volume: &VolumeStatus, found: &mut Vec<Finding>) {
             );
         }
     }
+}
+
+/// Returns a sentence if the unpushed changes of a volume would not survive the loss of a location, unlike its policy.
+pub(super) fn describe_exposed(
+    state: &StateView,
+    volume: &Volume,
+    status: &VolumeStatus,
+) -> Option<String> {
+    let members = &state.segments.get(&volume.id)?.last()?.members;
+    let backends = state
+        .backends
+        .iter()
+        .filter(|(backend, _)| members.contains(&backend.id));
+    let mut locations = backends.map(|(backend, _)| &backend.location);
+    let first = locations.next()?;
+    let is_pushed = status.tail.is_some() && status.at_risk_bytes == 0;
+    (volume.policy.survive_locations > 0 && !is_pushed && locations.all(|other| other == first))
+        .then(|| format!("Changes that are not pushed yet have reached only {first}."))
 }
 
 pub(super) fn names<'a>(volumes: impl Iterator<Item = &'a Volume>) -> Vec<String> {

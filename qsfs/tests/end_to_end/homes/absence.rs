@@ -8,7 +8,7 @@ use qsfs_jepsen_tests::{wait_for, wait_for_success};
 use std::collections::BTreeSet;
 use std::fs;
 use std::thread::sleep;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
 
 const ALBUM: Album = Album {
     photo_bytes: 1 << 20,
@@ -197,7 +197,8 @@ fn lose_main_home(household: &mut Household) {
     household.run(Par, "takeover --data @/data --apply").ok();
 }
 
-/// A takeover that went back deleted the newest tail, which had the only copy of the latest files.
+/// A takeover that went back deleted the newest tail, which had the only copy of the latest files. And a writer that
+/// was idle did not send its tail to a home that had returned.
 #[test]
 fn a_state_that_is_set_aside_keeps_its_tail() {
     /// An agent deletes a segment after two searches, which are a minute apart.
@@ -219,22 +220,16 @@ fn a_state_that_is_set_aside_keeps_its_tail() {
     household.wait_for_backends(Par, ABSENT);
     (2..UNPUSHED).for_each(|number| SMALL.add(&household.mount(), number));
     household.push();
+    SMALL.add(&household.mount(), UNPUSHED);
+    wait_for_tail_at_main_home(&household);
     // The journal arrives first, and the photos would take minutes.
     household.power_on(Par, SLOW_MBIT);
     household.wait_for_backends(Par, &["up"]);
-    SMALL.add(&household.mount(), UNPUSHED);
     let extract = |household: &Household, options| {
         let (found, printed) = household.extract(&household.freeze(), Ams, &SMALL, options);
         holds(found.complete.contains(&UNPUSHED), printed)
     };
-    wait_for("the tail at the second home", || {
-        // Only a writer that has something to send moves its tail.
-        fs::File::open(household.mount())
-            .unwrap()
-            .set_modified(SystemTime::now())
-            .unwrap();
-        extract(&household, "")
-    });
+    wait_for("the tail at the second home", || extract(&household, ""));
     lose_main_home(&mut household);
     assert_eq!(
         SMALL.read(&household.machine(Par).mount()).complete,
@@ -249,6 +244,16 @@ fn a_state_that_is_set_aside_keeps_its_tail() {
     household.restore_line(Par);
     household.wait_for_backends(Ams, &["up"]);
     assert_eq!(read_set_aside(&household, &SMALL), (1..=UNPUSHED).collect());
+}
+
+fn wait_for_tail_at_main_home(household: &Household) {
+    wait_for("the status of the tail", || {
+        let status = household.run(Ams, "status --json").stdout;
+        holds(
+            status.contains("not pushed yet have reached only ams"),
+            &status,
+        )
+    });
 }
 
 fn read_set_aside(household: &Household, album: &Album) -> BTreeSet<u64> {
