@@ -6,6 +6,7 @@
 
 use super::command::MemberRow;
 use super::kv::{Kv, KvError, RowKey};
+use super::retention::fallback;
 use super::settings::single;
 use super::{ApplyCommandError, State, tails};
 use qsfs_types::api::{Applied, MetadError};
@@ -81,6 +82,7 @@ impl<K: Kv> State<K> {
             let local: BTreeSet<_> = local.map(|backend| backend.id).collect();
             for volume in self.volumes()? {
                 let mut tail = self.tail(volume.id)?;
+                fallback::note_former_tail(self, &volume, &tail.log.segments)?;
                 tail.log.segments.retain_mut(|segment| {
                     segment.members.retain(|member| local.contains(member));
                     !segment.members.is_empty()

@@ -343,6 +343,7 @@ pub(super) fn forget<K: Kv>(state: &mut State<K>, id: VolumeId) -> Result<bool, 
     state.delete(key(id));
     state.delete(fallback::incomplete_key(id));
     state.delete(fallback::set_aside_key(id));
+    state.delete(fallback::former_tail_key(id));
     Ok(true)
 }
 

@@ -112,7 +112,9 @@ pub(in crate::state) fn fall_back<K: Kv>(
         aside.in_tail.extend(added.iter().take(TAIL_DATAFILES_MAX));
     }
     aside.missing.extend(missing);
-    aside.tails.insert(row.next, state.tail(id)?.log.segments);
+    aside
+        .tails
+        .insert(row.next, take_whole_tail(state, &volume)?);
     state.put_row(set_aside_key(id), &aside);
     row.changed_ms = Some(now_ms);
     note(state, &volume, &mut row, None, now_ms)?;
@@ -146,6 +148,44 @@ pub(in crate::state) fn fall_back<K: Kv>(
     state.put_row(key(id), &row);
     restore_tail(state, &volume, tail.unwrap_or_default(), missing)?;
     Ok(Applied::Volume(Box::new(volume)))
+}
+
+/// The row has the head and the segments of the tail that a volume had before the last takeover of a home.
+pub(super) fn former_tail_key(id: VolumeId) -> RowKey {
+    single(&format!("former-tail-{id}"))
+}
+
+/// Remembers a tail for a fallback, before a takeover leaves only the segments of its own location in it.
+pub(in crate::state) fn note_former_tail<K: Kv>(
+    state: &mut State<K>,
+    volume: &Volume,
+    segments: &[TailSegment],
+) -> Result<(), KvError> {
+    if state.has_push_logs()? {
+        state.put_row(
+            former_tail_key(volume.id),
+            &(volume.head.datafile, segments),
+        );
+    }
+    Ok(())
+}
+
+/// Returns the segments that continue the head, with those that only the former main home has.
+fn take_whole_tail<K: Kv>(
+    state: &mut State<K>,
+    volume: &Volume,
+) -> Result<Vec<TailSegment>, KvError> {
+    let mut segments = state.tail(volume.id)?.log.segments;
+    if let Some((head, former)) =
+        state.row::<(DatafileId, Vec<TailSegment>)>(&former_tail_key(volume.id))?
+        && head == volume.head.datafile
+    {
+        segments.extend(former);
+        segments.sort_by_key(|segment| segment.id);
+        segments.dedup_by_key(|segment| segment.id);
+    }
+    state.delete(former_tail_key(volume.id));
+    Ok(segments)
 }
 
 /// Gives a volume the tail that had continued its head, as far as the remaining backends have it.

@@ -85,3 +85,37 @@ fn a_backend_holds_the_tail_of_a_removed_volume_until_that_is_deleted_for_good()
     cluster.mutate(Mutation::PurgeVolume { volume }).unwrap();
     assert_eq!(holders(&cluster), []);
 }
+
+/// A takeover forgot the segments that only the main home had, and that home deleted them when it returned.
+#[test]
+fn a_fallback_sets_aside_the_tail_that_only_the_main_home_has() {
+    use crate::state::{command::MemberRow, main_location, members, push_log, retention::fallback};
+    let mut cluster = MemoryCluster::new();
+    let epoch = cluster.acquire(1, false).unwrap();
+    cluster
+        .mutate(commit(
+            epoch,
+            vec![record(1, Stream::Meta, &[1, 2, 3, 4])],
+            head(1, 1),
+        ))
+        .unwrap();
+    cluster.mutate(set_log(epoch, 1)).unwrap();
+    let mut state = State::new(&cluster.kv);
+    let segments = state.tail(VOLUME).unwrap().log.segments;
+    let [main, second] = [(1, "loc1"), (2, "loc2")].map(|(id, location)| MemberRow {
+        id: qsfs_zstor::id::MetadId(id),
+        name: location.parse().unwrap(),
+        location: location.parse().unwrap(),
+        address: format!("{location}:7400"),
+        removed: false,
+    });
+    members::put(&mut state, &main);
+    members::put(&mut state, &second);
+    main_location::set(&mut state, &main.location).unwrap();
+    push_log::update(&mut state, VOLUME, 0, None, cluster.now_ms).unwrap();
+
+    state.take_over(1_797_000_000, 0, second).unwrap();
+    assert_eq!(state.tail(VOLUME).unwrap().log.segments, []);
+    fallback::fall_back(&mut state, VOLUME, 0, &[BackendId(1)], cluster.now_ms).unwrap();
+    assert_eq!(state.set_aside_segments(VOLUME, None).unwrap(), segments);
+}
