@@ -27,7 +27,7 @@ pub mod facts;
 pub mod free_space;
 pub mod index;
 pub(crate) mod limit_shortage;
-mod needed_copies;
+pub(crate) mod needed_copies;
 pub mod rebalance;
 pub mod rebuild;
 pub(crate) mod safe_state;

@@ -107,7 +107,8 @@ impl LostDisks {
                 ))?;
                 if connection.volume(&name).await?.key_id != before.key_id {
                     notice(&format!(
-                        "{name} has its former key again; repeat `qsfs key rotate`"
+                        "{name} has its former key again; repeat `qsfs key rotate`. Keep the kit of the first \
+                         rotation under another name, because only it opens the state that is set aside"
                     ));
                 }
                 names.push(name);

@@ -5,6 +5,7 @@ use crate::node::membership::copies;
 use crate::node::planning::leader_memory::{LeaderTerm, WriterReport};
 use crate::placement;
 use crate::state::command::Reply;
+use qsfs_metad_state::internal::volume_that_needs;
 use qsfs_proto::api::{Applied, Intent, MetadError, Mutation, RepairChange};
 use qsfs_proto::identity::PeerIdentity;
 use qsfs_proto::server::{CallError, RequestId};
@@ -326,8 +327,8 @@ impl Service {
             .map_err(|needed| MetadError::from(needed).into())
     }
 
-    /// Refuses to retire a backend that holds a part of a tail. The state does not check this, because nodes of an
-    /// older version must apply the command in the same way.
+    /// Refuses to retire a backend that holds a needed copy or a part of a tail. The state does not check this, because
+    /// nodes of an older version must apply the command in the same way.
     async fn check_retirement(&self, mutation: &Mutation) -> Result<(), CallError> {
         let Mutation::SetBackendIntent {
             backend,
@@ -338,6 +339,17 @@ impl Service {
         };
         // A new leader may not have applied the newest segments yet.
         self.consensus.barrier().await?;
+        let now_ms = self.consensus.now_ms();
+        let needing = self.memory.with_term(|term| {
+            self.read(|state| volume_that_needs(state, &mut term.index, *backend, now_ms))
+        });
+        if let Some(name) = needing.transpose()?.flatten() {
+            let text = format!(
+                "backend {backend} has older copies that {name} still needs. Repeat this command when `qsfs status` \
+                 reports neither POLICY_BELOW nor STATE_SET_ASIDE. To give those copies up, disconnect the disk first"
+            );
+            return Err(MetadError::Invalid(text).into());
+        }
         let mut tails = self.read(|state| state.tails_by_backend())?;
         let Some(volumes) = tails.remove(backend) else {
             return Ok(());

@@ -5,10 +5,12 @@
 //! that answer vouch for a replacement.
 
 use super::exposure::{NamedLoss, StripeCopies, answers};
-use super::index::Index;
+use super::index::{Index, PAGE};
+use super::safe_state::found_states;
 use crate::state::State;
 use crate::state::kv::{Kv, KvError};
 use crate::state::tombstones::{Place, Tombstone};
+use qsfs_zstor::id::{BackendId, VolumeName};
 use qsfs_zstor::record::ShardState;
 
 /// Why a shard with a tombstone is kept. A full disk deletes in this order.
@@ -36,6 +38,44 @@ impl CopyNeed {
             Self::EarlierState => Some(Self::SafeState),
             Self::SafeState | Self::Always => None,
         }
+    }
+}
+
+/// Returns a volume whose safe or set-aside state needs a copy on this backend, if the backend answers. No drain moves
+/// such copies, because no record has them.
+pub fn volume_that_needs<K: Kv>(
+    state: &State<K>,
+    index: &mut Index,
+    backend: BackendId,
+    now_ms: u64,
+) -> Result<Option<VolumeName>, KvError> {
+    let mut volumes = Vec::new();
+    for id in Vec::from_iter(index.volumes().map(|volume| volume.id)) {
+        if index.exposure.has(id) || state.set_aside_status(id)?.is_some() {
+            found_states(state, index, id, now_ms)?;
+            volumes.push(id);
+        }
+    }
+    if volumes.is_empty() || !index.sites().backend(backend).is_some_and(answers) {
+        return Ok(None);
+    }
+    let mut after = None;
+    loop {
+        let page = state.tombstones_due_after(backend, after, PAGE)?;
+        for (place, _) in page
+            .iter()
+            .filter(|(place, _)| volumes.contains(&place.volume))
+        {
+            if let Some(tombstone) = state.tombstone(place)?
+                && need_for(state, index, place, &tombstone)? >= CopyNeed::SafeState
+            {
+                return Ok(index.volume(place.volume).map(|volume| volume.name.clone()));
+            }
+        }
+        if page.len() < PAGE {
+            return Ok(None);
+        }
+        after = page.last().copied();
     }
 }
 

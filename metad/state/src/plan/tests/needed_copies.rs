@@ -1,6 +1,7 @@
 //! A second home that has been away: what it keeps, what the status says, and what a takeover continues from.
 
 use super::*;
+use crate::plan::needed_copies::volume_that_needs;
 use crate::plan::safe_state::{safe_state, safe_state_updates};
 use qsfs_types::api::{Head, SegmentId, TailLog, TailSegment};
 use qsfs_types::internal::{SafeState, StorageClaim, StorageKind};
@@ -112,6 +113,28 @@ fn a_home_keeps_released_datafiles_until_it_has_their_successors() {
     world.skip(0);
     assert_eq!(world.kept_on(3), [0; 0]);
     assert_eq!(world.safe_state(), None);
+}
+
+/// A drained disk counted as empty, and its retirement deleted the safe state.
+#[test]
+fn a_backend_is_needed_until_its_home_has_caught_up() {
+    let (mut world, _) = compacted_at_one_home(2);
+    let is_needed = |world: &mut World, backend| {
+        let state = State::new(&world.cluster.kv);
+        volume_that_needs(
+            &state,
+            &mut world.index,
+            BackendId(backend),
+            world.cluster.now_ms,
+        )
+        .unwrap()
+        .is_some()
+    };
+    assert!(is_needed(&mut world, 3));
+    assert!(!is_needed(&mut world, 4));
+    world.pause_repairs(false);
+    world.skip(0);
+    assert!(!is_needed(&mut world, 3));
 }
 
 #[test]
