@@ -146,7 +146,11 @@ fn check_backups(member: &Member, info: &NodeInfo, now_ms: u64, found: &mut Vec<
         ));
     }
     // The node has dated its backups and its start by its own clock.
-    let now_ms = now_ms.saturating_add_signed(info.clock_ahead_ms);
+    let now_ms = if info.clock_ms > 0 {
+        info.clock_ms
+    } else {
+        now_ms
+    };
     let since_ms = now_ms.saturating_sub(state.newest_ms.max(info.started_ms));
     let late = backup::INTERVAL * BACKUP_LATE_INTERVALS;
     if info.started_ms > 0 && since_ms > millis(late) {

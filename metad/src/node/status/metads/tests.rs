@@ -146,6 +146,13 @@ fn a_wrong_clock_does_not_make_backups_old() {
         *info = info.clone().heard_at(NOW_MS);
     });
     assert_eq!(in_1970, one("METAD_CLOCK", "m2", StatusVerdict::Warning));
+    // After a clock was put right, the time of the cluster stays ahead for a while.
+    let put_right = told(|_, info| {
+        info.clock_ms = NOW_MS - 2 * DAY_MS;
+        info.started_ms = info.clock_ms;
+        info.backup.newest_ms = info.clock_ms;
+    });
+    assert_eq!(put_right, []);
 }
 
 /// After two of three metads were removed, or the cluster was restored, the status was OK with a single metad.
