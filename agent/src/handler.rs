@@ -2,12 +2,13 @@
 
 use crate::backends::former_labels::replace_label;
 use crate::backends::hosted::HostedBackend;
+use crate::backends::tails::kept::KeptSegments;
 use crate::backends::tails::sweep::{expected_of, is_needed, listed_tail, restored_epoch};
+use crate::backends::tails::{BackendTails, SegmentKey};
 use crate::delete_delay::DeleteDelay;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
-use qsfs_proto::api::MetadError;
 use qsfs_proto::client::MetadClient;
 use qsfs_proto::clock::now_ms;
 use qsfs_proto::internal::StorageKind;
@@ -24,9 +25,6 @@ use tokio::task::spawn_blocking;
 /// Time between two searches for tail segments that metad does not list. A writer registers a new segment much sooner,
 /// or gives the segment up.
 const SWEEP_EVERY: Duration = Duration::from_secs(60);
-/// How many unlisted segments of a volume a backend keeps while its location catches up. The oldest ones continue the
-/// state that the location has.
-const SEGMENTS_KEPT: usize = 2;
 
 /// Answers for the tails and the label of all hosted backends.
 #[derive(Debug)]
@@ -108,32 +106,6 @@ impl HostedHandler {
             .filter_map(|backend| backend.label_path())
     }
 
-    /// Whether the loss of another location would leave only an earlier state of the volume.
-    async fn is_catching_up(
-        &self,
-        client: &MetadClient,
-        volume: VolumeId,
-    ) -> Result<bool, MetadError> {
-        let name = match client.volume_by_id(volume).await {
-            Err(MetadError::NoSuchVolume(_)) => return Ok(false),
-            found => found?.name,
-        };
-        let status = client.status().await?;
-        let own = self.backend_ids();
-        let here = status
-            .backends
-            .iter()
-            .find(|backend| own.contains(&BackendId(backend.id)));
-        let volumes = status
-            .volumes
-            .iter()
-            .filter(|volume| volume.name == name.as_str());
-        let mut states = volumes
-            .flat_map(|volume| &volume.safe_state)
-            .flat_map(|safe| &safe.after_loss);
-        Ok(states.any(|state| here.is_some_and(|here| here.location != state.location)))
-    }
-
     async fn check_tail_places(&self) {
         for backend in self.backends() {
             if let Ok(tails) = backend.tails() {
@@ -164,34 +136,42 @@ impl HostedHandler {
         loop {
             tokio::time::sleep(SWEEP_EVERY).await;
             let before = std::mem::take(&mut unlisted);
-            for backend in self.backends() {
-                let mut kept = BTreeMap::<VolumeId, usize>::new();
-                let segments = backend.tails().map(|store| store.segments());
-                for key @ (volume, id) in BTreeSet::from_iter(segments.unwrap_or_default()) {
+            for tails in self
+                .backends()
+                .iter()
+                .filter_map(|backend| backend.tails().ok())
+            {
+                let segments = Vec::from_iter(BTreeSet::from_iter(tails.segments()));
+                for keys in segments.chunk_by(|one, other| one.0 == other.0) {
+                    let volume = keys[0].0;
                     let Ok(Some(tail)) = listed_tail(&client, volume).await else {
                         break;
                     };
-                    if is_needed(id, &tail.log, restored_epoch(&client)) {
-                        continue;
-                    }
-                    unlisted.insert(key);
-                    if !before.contains(&key) {
-                        continue;
-                    }
-                    let kept = kept.entry(volume).or_default();
-                    if *kept < SEGMENTS_KEPT
-                        && self.is_catching_up(&client, volume).await.unwrap_or(true)
+                    let mut keys = keys.to_vec();
+                    keys.retain(|(_, id)| !is_needed(*id, &tail.log, restored_epoch(&client)));
+                    unlisted.extend(keys.iter().copied());
+                    keys.retain(|key| before.contains(key));
+                    if !keys.is_empty()
+                        && let Ok(kept) =
+                            KeptSegments::ask(&client, &self.backend_ids(), volume).await
                     {
-                        *kept += 1;
-                    } else if let Ok(store) = backend.tails()
-                        && let Ok(Err(error)) = spawn_blocking(move || store.remove(key)).await
-                    {
-                        tracing::warn!(%volume, %error, "cannot remove a segment of a tail");
+                        let tails = Arc::clone(&tails);
+                        drop(spawn_blocking(move || remove_unless_kept(&tails, &keys, kept)).await);
                     }
                 }
             }
             self.check_tail_places().await;
             self.forget_tail_places(&client).await;
+        }
+    }
+}
+
+fn remove_unless_kept(tails: &BackendTails, keys: &[SegmentKey], mut kept: KeptSegments) {
+    for &key @ (volume, id) in keys {
+        if !kept.admit(id, tails.segment_bytes(key))
+            && let Err(error) = tails.remove(key)
+        {
+            tracing::warn!(%volume, %error, "cannot remove a segment of a tail");
         }
     }
 }

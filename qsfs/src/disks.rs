@@ -266,15 +266,14 @@ impl OpenDisks {
         label::retained_states(label, self.given.kit.volume_id, &clients, &self.scratch).await
     }
 
-    /// Whether a takeover has set this state aside together with a tail.
-    fn has_tail(&self, state: &RetainedState) -> anyhow::Result<bool> {
+    /// Whether a takeover has set this state aside.
+    fn is_set_aside(&self, state: &RetainedState) -> anyhow::Result<bool> {
         let Some(label) = &self.given.label else {
             return Ok(false);
         };
-        let segments = label
+        Ok(label
             .state()
-            .set_aside_segments(self.given.kit.volume_id, Some(state.number))?;
-        Ok(!segments.is_empty())
+            .is_set_aside(self.given.kit.volume_id, state.number)?)
     }
 
     async fn resolve(&self, state: DiskState) -> anyhow::Result<WantedState> {
@@ -292,7 +291,7 @@ impl OpenDisks {
             }
         });
         match (listed, name) {
-            (Some(state), _) if self.has_tail(state)? => {
+            (Some(state), _) if self.is_set_aside(state)? => {
                 Ok(WantedState::SetAside(state.head.datafile, state.epoch))
             }
             (Some(state), _) => Ok(WantedState::Journal(state.head.datafile, state.epoch)),

@@ -15,6 +15,7 @@
 //! of this backend is found elsewhere, because a missing or empty directory may only lack its disk; while a
 //! listed place cannot be read, the backend never says that it has no copy.
 
+pub(crate) mod kept;
 mod place;
 pub(crate) mod sweep;
 #[cfg(test)]
@@ -344,6 +345,13 @@ impl BackendTails {
         let places = self.places();
         let stores = places.iter().filter_map(|place| place.store.get());
         stores.flat_map(ReplicaStore::segments).collect()
+    }
+
+    pub(crate) fn segment_bytes(&self, key: SegmentKey) -> u64 {
+        self.places()
+            .iter()
+            .map(|place| place.segment_bytes(key))
+            .sum()
     }
 
     /// Deletes a segment that metad does not list.

@@ -88,6 +88,15 @@ impl ReplicaStore {
         self.bytes.lock().get(&volume).copied().unwrap_or(0)
     }
 
+    /// Bytes of one segment. It waits for a running request to that segment.
+    #[doc(hidden)]
+    pub fn segment_bytes(&self, key: (VolumeId, SegmentId)) -> u64 {
+        let slot = self.segments.lock().get(&key).cloned();
+        slot.map_or(0, |slot| {
+            slot.lock().as_ref().map_or(0, SegmentFiles::bytes)
+        })
+    }
+
     /// Counts the change of a segment's size.
     fn count(&self, volume: VolumeId, before: u64, after: u64) {
         let mut bytes = self.bytes.lock();

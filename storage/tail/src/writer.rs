@@ -241,6 +241,23 @@ impl TailWriter {
         true
     }
 
+    /// Like [`Self::trim`], for a head that was pushed below its policy. A redundant tail survives more than such a
+    /// push, so its entries stay on the members. The segment ends, and agents remove it when repairs have caught up.
+    #[doc(hidden)]
+    pub fn leave_to_members(&mut self, head: DatafileId) -> bool {
+        if !self.quality.0 {
+            return self.trim(head);
+        }
+        let committed = self
+            .uncommitted
+            .extract_if(.., |(_, journal), _| *journal <= head)
+            .count();
+        if committed > 0 {
+            self.close();
+        }
+        committed > 0
+    }
+
     /// Removes the closed segments that [`Self::trim`] has emptied from the log, so that a takeover does not need their
     /// members.
     pub async fn drop_empty_segments(&mut self) -> Result<(), TailError> {

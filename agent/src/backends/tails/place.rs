@@ -123,6 +123,12 @@ impl TailPlace {
         !is_gone
     }
 
+    /// The size of a segment. It is 0 on a disk that hangs.
+    pub(super) fn segment_bytes(self: &Arc<Self>, key: SegmentKey) -> u64 {
+        let bytes = self.unless_it_hangs(move |place| Some(place.store.get()?.segment_bytes(key)));
+        bytes.ok().flatten().unwrap_or(0)
+    }
+
     /// Returns the store, unless the place was absent at its last use or check. It does not block.
     pub(super) fn present_store(&self) -> Option<&ReplicaStore> {
         self.store

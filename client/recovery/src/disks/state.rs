@@ -31,7 +31,8 @@ pub enum WantedState {
     Newest,
     /// The state at the end of this journal, which a writer of at most this epoch has pushed.
     Journal(DatafileId, Epoch),
-    /// The same with the changes in its tail, for a state that a takeover has set aside.
+    /// A state that a takeover has set aside, with its tail. If journals are missing, this is the newest state from
+    /// before that takeover, and kept tails may stand in for them.
     SetAside(DatafileId, Epoch),
     /// The newest journal that ends by this time, in ms since the Unix epoch and by the clock of its writer. The whole
     /// second counts.
@@ -161,9 +162,8 @@ impl JournalSearch {
         for (at, &name) in names.iter().enumerate() {
             let is_wanted = match wanted {
                 WantedState::Newest => true,
-                WantedState::Journal(id, epoch) | WantedState::SetAside(id, epoch) => {
-                    name.0 == id && name.1 <= epoch
-                }
+                WantedState::Journal(id, epoch) => name.0 == id && name.1 <= epoch,
+                WantedState::SetAside(id, epoch) => name.0 <= id && name.1 <= epoch,
                 WantedState::Time(limit_ms) => {
                     self.fetch(name).await?.is_ok_and(|(span, time_ms)| {
                         span.first.is_some() && time_ms / 1_000 <= limit_ms / 1_000

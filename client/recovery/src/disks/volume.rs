@@ -147,8 +147,7 @@ impl VolumeDisks {
             return Err(self.why_no_state(chain));
         }
         let head = head.unwrap_or_default();
-        if matches!(wanted, WantedState::Journal(id, _) | WantedState::SetAside(id, _) if id != head.0)
-        {
+        if matches!(wanted, WantedState::Journal(id, _) if id != head.0) {
             return Err(self.why_no_state(chain));
         }
         if wanted == WantedState::Newest {
@@ -165,7 +164,9 @@ impl VolumeDisks {
             }
             remarks.extend(search.other_history(&chain.spans, label).await?);
         } else {
-            remarks.extend(missing_changes(chain.newer, state.tail, false));
+            let is_behind = matches!(wanted, WantedState::SetAside(id, _) if id != head.0);
+            let behind = is_behind.then_some(StateRemark::NewerChangesElsewhere);
+            remarks.extend(missing_changes(chain.newer, state.tail, false).or(behind));
         }
         let volume = (self.volume, &self.key);
         let mut opened = state.finish(

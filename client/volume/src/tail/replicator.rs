@@ -110,7 +110,7 @@ impl Replicator {
     /// Drops the committed part of the tail, so that the next writer does not need the backends that stored it.
     pub(crate) async fn finish(mut self) -> Result<(), TailError> {
         self.writer.close();
-        self.writer.trim(self.pusher.status().head.datafile);
+        self.free_committed();
         self.writer.drop_empty_segments().await
     }
 
@@ -354,11 +354,22 @@ impl Replicator {
         }
     }
 
+    /// Returns whether any entries were committed since the last call.
+    fn free_committed(&mut self) -> bool {
+        let status = self.pusher.status();
+        let head = status.head.datafile;
+        match status.below_policy.contains(&head)
+            && self.context.policy.lock().survive_locations > 0
+        {
+            true => self.writer.leave_to_members(head),
+            false => self.writer.trim(head),
+        }
+    }
+
     /// Frees the committed entries, and closes a segment whose members are down or being drained. This also runs while
     /// nothing is written.
     async fn tidy(&mut self) {
-        let head = self.pusher.status().head.datafile;
-        let emptied = self.writer.trim(head);
+        let emptied = self.free_committed();
         let backends = &self.context.backends;
         let is_leaving =
             |id| backends.living_site(id).is_none() || !backends.hosted().contains(&id);

@@ -15,6 +15,8 @@ const ALBUM: Album = Album {
 };
 /// At this rate, a photo takes more than eight seconds.
 const SLOW_MBIT: f64 = 1.0;
+/// An agent deletes a segment after two searches, which are a minute apart.
+const BEYOND_SWEEPS: Duration = Duration::from_secs(130);
 const ABSENT: &[&str] = &["down", "lost"];
 
 /// Stores so many photos at both homes, and returns their numbers.
@@ -201,8 +203,6 @@ fn lose_main_home(household: &mut Household) {
 /// was idle did not send its tail to a home that had returned.
 #[test]
 fn a_state_that_is_set_aside_keeps_its_tail() {
-    /// An agent deletes a segment after two searches, which are a minute apart.
-    const BEYOND_SWEEPS: Duration = Duration::from_secs(130);
     const SMALL: Album = Album {
         photo_bytes: 32 << 10,
     };
@@ -423,4 +423,38 @@ fn a_rollback_is_safe_only_when_the_second_home_knows_of_it() {
     assert_eq!(household.safe_state()["time_ms"], before_ms);
     household.power_on(Par, 100.0);
     wait_for("a safe present", || household.healed());
+}
+
+/// With one of three homes off, a push freed the tail, although the tail survived a second loss and the push did not.
+#[test]
+fn a_push_below_the_policy_leaves_the_tail_on_the_disks() {
+    let Some(mut household) = Household::start(HomeLayout::Three) else {
+        return;
+    };
+    let third = household.homes()[2];
+    fill(&household, 1, 1);
+    household.run(Ams, "heal pause").ok();
+    household.power_off(third);
+    household.wait_for_backends(third, ABSENT);
+    // The writer ends a segment that has a member there.
+    sleep(BEYOND_TIMERS);
+    let extract = |household: &Household, options| {
+        let (found, printed) = household.extract(&household.freeze(), Ams, &ALBUM, options);
+        holds(found.complete.contains(&2), printed)
+    };
+    ALBUM.add(&household.mount(), 2);
+    wait_for("the tail at the second home", || extract(&household, ""));
+    household.push();
+    sleep(BEYOND_SWEEPS);
+    extract(&household, "").unwrap();
+
+    household.power_on(third, 100.0);
+    household.wait_for_backends(third, &["up"]);
+    household.power_off(Ams);
+    wait_for_success("the takeover", || {
+        household.run(Par, "takeover --data @/data --apply")
+    });
+    wait_for("the state that is set aside", || {
+        extract(&household, "--state 1")
+    });
 }

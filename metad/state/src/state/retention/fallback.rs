@@ -306,6 +306,14 @@ impl<K: Kv> State<K> {
             }))
     }
 
+    /// Whether the state of this number was the present when a takeover went back.
+    #[doc(hidden)]
+    pub fn is_set_aside(&self, id: VolumeId, number: u64) -> Result<bool, KvError> {
+        Ok(self
+            .row(&set_aside_key(id))?
+            .is_some_and(|aside: SetAside| aside.tails.contains_key(&number)))
+    }
+
     /// The segments of the tail that was set aside with the state of this number, or with any state.
     #[doc(hidden)]
     pub fn set_aside_segments(
