@@ -84,6 +84,12 @@ impl ClientFile {
         self.volume == name.as_str()
     }
 
+    /// Returns the name that the volume had when it was last opened with this directory.
+    #[doc(hidden)]
+    pub fn volume_name(&self) -> Option<VolumeName> {
+        self.volume.parse().ok()
+    }
+
     /// Notes the present name of the volume.
     pub(crate) fn set_name(&mut self, name: &VolumeName) {
         self.volume = name.to_string();
