@@ -192,6 +192,28 @@ pub fn backend_capacity(data: &Path, dir: &Path) -> Option<u64> {
     newest.map(|backend| backend.capacity_bytes)
 }
 
+/// A backend in the configuration of an agent. It stays there for a while after it was retired.
+#[derive(Debug, Clone)]
+pub struct ConfiguredBackend {
+    /// It is `None` until the backend is registered.
+    pub id: Option<BackendId>,
+    /// The directory that has the shards.
+    pub dir: PathBuf,
+    /// The most that the backend may store.
+    pub capacity_bytes: u64,
+}
+
+/// Returns the hosted backends of the agent with the data directory `data`, and its addresses of metad.
+pub fn configured_backends(data: &Path) -> Option<(Vec<ConfiguredBackend>, Vec<String>)> {
+    let config = AgentDir::read(data).ok()??;
+    let backends = config.backend.into_iter().map(|backend| ConfiguredBackend {
+        id: backend.id,
+        dir: backend.dir,
+        capacity_bytes: backend.capacity_bytes,
+    });
+    Some((backends.collect(), config.metad))
+}
+
 const fn is_zero(number: &u32) -> bool {
     *number == 0
 }
