@@ -3,13 +3,20 @@
 //! Both commands first decide what the machine becomes, and save that as a [`Machine`]. Then they take the steps of
 //! the commands `metad`, `agent`, `client`, `volume` and `mount` in order. Each step first looks whether it has been
 //! taken, so the same command continues after an interruption, and only starts the processes of a finished machine.
+//!
+//! A repeated command changes only what it names, and asks the owner of each setting first. The cluster owns the name
+//! and the retention of the volume, and the agent owns the disks. The files in `/etc/default` own the options of
+//! services; in the foreground, `machine.toml` does.
 
 mod arguments;
 mod checks;
 mod disks;
+mod environment_file;
 mod file;
 mod init;
 mod join;
+mod kits;
+mod options;
 mod questions;
 mod services;
 mod setup;

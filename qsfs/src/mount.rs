@@ -18,6 +18,7 @@ use crate::limit::LimitOptions;
 use crate::metrics::{DaemonRole, MetricsArgument};
 use crate::shutdown_signals;
 use crate::units::parse_size;
+use crate::volume::pinned::{self, WithoutCluster};
 use crate::volume::rename;
 use anyhow::{Context as _, bail};
 use clap::Args;
@@ -159,6 +160,8 @@ pub(crate) async fn run(
     {
         Some(SuccessorOutcome::Serves) => return Ok(()),
         Some(SuccessorOutcome::Failed(mount)) => {
+            // Programs wait for this mount, so no error may keep it from being taken back.
+            drop(follow_pinned(&mut arguments, cluster, WithoutCluster::UseLastName).await);
             return replace::take_back(arguments, cluster, mount).await;
         }
         None if arguments.replace => replace::prepare(&mut arguments)?,
@@ -193,6 +196,11 @@ async fn start(
         // The working directory may be in the mount, which would then keep itself busy.
         std::env::set_current_dir("/")?;
     }
+    let without_cluster = match parsed_options(&arguments).allow_offline || arguments.replace {
+        true => WithoutCluster::UseLastName,
+        false => WithoutCluster::Fail,
+    };
+    follow_pinned(&mut arguments, cluster, without_cluster).await?;
     if arguments.state_dir.is_none()
         && let Some(context) = options(&arguments, cluster)?.context
     {
@@ -215,6 +223,18 @@ async fn start(
         };
     }
     background(arguments, cluster, log_level).await
+}
+
+/// Gives the mount of a machine the present name of its volume.
+async fn follow_pinned(
+    arguments: &mut MountArguments,
+    cluster: Option<&Path>,
+    without_cluster: WithoutCluster,
+) -> anyhow::Result<()> {
+    let named = || Ok(options(arguments, cluster)?.volume_options());
+    arguments.source.volume =
+        pinned::resolve(&arguments.source.volume, named, without_cluster).await?;
+    Ok(())
 }
 
 fn parsed_options(arguments: &MountArguments) -> ParsedOptions {
@@ -269,17 +289,8 @@ fn limits(arguments: &MountArguments) -> Result<LimitsChange, CommandError> {
     limits.map_err(|why| CommandError::new(ErrorKind::Usage, why.to_string()))
 }
 
-/// Options for the client library: key, cluster file and state directory.
-fn options(arguments: &MountArguments, cluster: Option<&Path>) -> anyhow::Result<MountOptions> {
-    let files = VolumeFiles {
-        kit: arguments.kit.as_deref(),
-        state_dir: arguments.state_dir.as_deref(),
-        cluster,
-    };
-    let defaults = mount_options(
-        local_volume::options(&arguments.source, files)?,
-        &arguments.dir,
-    );
+/// Refuses options that contradict each other.
+pub(crate) fn check(arguments: &MountArguments) -> anyhow::Result<()> {
     sharing(arguments)?;
     let parsed = parsed_options(arguments);
     let read_only = parsed.read_only == Some(true) || arguments.source.snapshot.is_some();
@@ -314,6 +325,23 @@ fn options(arguments: &MountArguments, cluster: Option<&Path>) -> anyhow::Result
         let text = "a takeover needs the cluster, so it cannot be combined with -o allow_offline";
         return Err(CommandError::new(ErrorKind::Usage, text).into());
     }
+    Ok(())
+}
+
+/// Options for the client library: key, cluster file and state directory.
+fn options(arguments: &MountArguments, cluster: Option<&Path>) -> anyhow::Result<MountOptions> {
+    let files = VolumeFiles {
+        kit: arguments.kit.as_deref(),
+        state_dir: arguments.state_dir.as_deref(),
+        cluster,
+    };
+    let defaults = mount_options(
+        local_volume::options(&arguments.source, files)?,
+        &arguments.dir,
+    );
+    check(arguments)?;
+    let parsed = parsed_options(arguments);
+    let read_only = parsed.read_only == Some(true) || arguments.source.snapshot.is_some();
     Ok(MountOptions {
         takeover: arguments.takeover,
         read_only,

@@ -5,6 +5,7 @@ use clap::Args;
 use qsfs_admin::internal::ParseError;
 use qsfs_agent::control::{self, AgentChange};
 use qsfs_agent::internal::{MaintenanceTime, PendingJoin, TAILS_ROOT, keeps_tails_in};
+use serde::{Deserialize, Serialize};
 use std::fs::DirBuilder;
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, lchown};
@@ -24,6 +25,13 @@ pub(crate) struct QuietArguments {
     /// off, each job runs when it is due
     #[arg(long, value_name = "HH:MM|off", value_parser = parse_time)]
     maintenance_at: Option<OrOff<MaintenanceTime>>,
+}
+
+/// The values that a set-up has last passed to its agent.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct AppliedQuiet {
+    tails: Option<PathBuf>,
+    maintenance_at: Option<String>,
 }
 
 fn is_off(text: &str) -> bool {
@@ -64,6 +72,20 @@ impl QuietArguments {
         {
             self.tails = None;
         }
+        self
+    }
+
+    /// Leaves out the values that were applied before, and notes the others. The restart of a container must not undo
+    /// a later `qsfs agent set`.
+    pub(crate) fn without_repeated(mut self, applied: &mut AppliedQuiet) -> Self {
+        self.tails.take_if(|OrOff(dir)| {
+            let dir = dir.clone().unwrap_or_else(|| "off".into());
+            applied.tails.replace(dir.clone()) == Some(dir)
+        });
+        self.maintenance_at.take_if(|OrOff(time)| {
+            let time = time.map_or_else(|| "off".to_owned(), |time| time.to_string());
+            applied.maintenance_at.replace(time.clone()) == Some(time)
+        });
         self
     }
 

@@ -3,7 +3,7 @@
 mod key;
 mod serve;
 
-pub(crate) use serve::parse_address;
+pub(crate) use serve::{DEFAULT_ADDRESS, ServeArguments, parse_address};
 
 use clap::Subcommand;
 use qsfs_admin::connection;
@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 #[derive(Debug, Subcommand)]
 pub(crate) enum S3Command {
     /// Serve the top directories of a volume as buckets, in the foreground
-    Serve(Box<serve::ServeArguments>),
+    Serve(Box<ServeArguments>),
     /// Create, list and remove access keys
     #[command(subcommand)]
     Key(key::AccessKeyCommand),

@@ -2,6 +2,7 @@
 
 pub(crate) mod handover;
 
+pub(crate) mod pinned;
 mod removed;
 pub(crate) mod rename;
 mod retention;

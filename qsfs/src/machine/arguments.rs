@@ -2,7 +2,8 @@
 
 use super::disks::{self, DiskArgument};
 use super::file::{Machine, MountMode};
-use super::{DATA_DIR, questions};
+use super::options::{self, ServiceOption, ServiceOptions};
+use super::{DATA_DIR, questions, systemd};
 use crate::output::notice;
 use crate::quiet_disks::QuietArguments;
 use anyhow::{bail, ensure};
@@ -22,7 +23,8 @@ pub(crate) struct InitArguments {
     /// Name of the first volume [default: files]
     #[arg(long, value_name = "NAME")]
     pub(super) volume: Option<VolumeName>,
-    /// File to write the recovery kit to [default: ./NAME.kit; in the foreground, DATA/NAME.kit]
+    /// File to write the recovery kit to; later, a newer kit of the volume [default: ./NAME.kit; in the foreground,
+    /// DATA/NAME.kit]
     #[arg(long, value_name = "FILE")]
     pub(super) kit: Option<PathBuf>,
     /// How long the cluster keeps earlier states, whatever clients do, such as 30d [default: off]
@@ -65,7 +67,7 @@ pub(super) struct MachineArguments {
     /// Directory on a disk to store data in; its files stay as they are. Repeat this for each disk. SIZE limits what is
     /// stored there [default: nearly the whole disk]
     #[arg(long = "disk", value_name = "DIR[=SIZE]")]
-    disks: Vec<DiskArgument>,
+    pub(super) disks: Vec<DiskArgument>,
     #[command(flatten)]
     pub(super) quiet: QuietArguments,
     /// Where to mount the volume [default: /mnt/NAME]
@@ -74,12 +76,29 @@ pub(super) struct MachineArguments {
     /// How to mount it [default: home on a machine with a metadata node, otherwise reader]
     #[arg(long, value_name = "MODE", ignore_case = true)]
     mount_as: Option<MountMode>,
+    /// Give the mount an option of `qsfs mount` or of its -o, such as fsync=remote or allow_offline. Repeat this for
+    /// each option; earlier options stay
+    #[arg(long, value_name = "NAME[=VALUE]", value_parser = options::parse_for_mount)]
+    mount_option: Vec<ServiceOption>,
+    /// Remove an option of the mount
+    #[arg(long, value_name = "NAME", value_parser = options::parse_name)]
+    unset_mount_option: Vec<String>,
     /// Do not mount the volume on this machine
-    #[arg(long, conflicts_with_all = ["mount", "mount_as"])]
+    #[arg(long, conflicts_with_all = ["mount", "mount_as", "mount_option"])]
     no_mount: bool,
     /// Also serve the volume over S3 at this address, such as :9000. All mounts that write must then be shared
     #[arg(long, value_name = "ADDRESS:PORT", value_parser = crate::s3::parse_address)]
     s3: Option<SocketAddr>,
+    /// Give the gateway an option of `qsfs s3 serve`, such as tls-cert=FILE. Repeat this for each option; earlier
+    /// options stay
+    #[arg(long, value_name = "NAME[=VALUE]", value_parser = options::parse_for_gateway)]
+    s3_option: Vec<ServiceOption>,
+    /// Remove an option of the gateway
+    #[arg(long, value_name = "NAME", value_parser = options::parse_name)]
+    unset_s3_option: Vec<String>,
+    /// Stop serving the volume over S3
+    #[arg(long, conflicts_with_all = ["s3", "s3_option"])]
+    no_s3: bool,
     /// Name of this machine [default: host name]
     #[arg(long)]
     name: Option<NodeName>,
@@ -169,17 +188,24 @@ impl MachineArguments {
 
     /// Sets the mount and the gateway of a machine whose volume and roles are known.
     pub(super) fn apply_mount(&self, machine: &mut Machine, may_write: bool) -> anyhow::Result<()> {
-        let Some(volume) = &machine.volume else {
-            let wants_volume = self.mount.is_some() || self.mount_as.is_some() || self.s3.is_some();
+        let Some(volume) = machine.volume.clone() else {
+            let wants_volume = self.mount.is_some()
+                || self.mount_as.is_some()
+                || self.s3.is_some()
+                || !self.mount_option.is_empty()
+                || !self.s3_option.is_empty();
             ensure!(
                 !wants_volume,
                 "a mount or a gateway needs the key of its volume; give --kit FILE"
             );
             return Ok(());
         };
-        machine.s3 = self.s3.or(machine.s3);
         // The mode is saved even without a mount, so that a repeated command does not add one.
         let is_undecided = machine.mount_as.is_none();
+        if is_undecided && machine.has_units {
+            systemd::read_settings(machine)?;
+        }
+        self.apply_gateway(machine)?;
         if let Some(dir) = &self.mount {
             machine.mount = Some(std::path::absolute(dir)?);
         } else if self.no_mount {
@@ -202,21 +228,69 @@ impl MachineArguments {
             .mount_as
             .filter(|mode| self.s3.is_none() || *mode == MountMode::Reader);
         let mode = self.mount_as.or(kept).unwrap_or(usual);
-        machine.mount_as = Some(mode);
+        let is_new_mode = machine.mount_as != Some(mode);
+        let is_asked = is_new_mode || self.s3.is_some();
         ensure!(
             may_write || (mode == MountMode::Reader && machine.s3.is_none()),
             "this kit can only read; leave out --mount-as and --s3, or give the full kit"
         );
         ensure!(
-            machine.s3.is_none() || matches!(mode, MountMode::Shared | MountMode::Reader),
+            !is_asked
+                || machine.s3.is_none()
+                || matches!(mode, MountMode::Shared | MountMode::Reader),
             "a gateway shares the volume, so the mount must be --mount-as shared or reader"
         );
         ensure!(
-            mode != MountMode::Home || machine.location.is_some(),
+            !is_new_mode || mode != MountMode::Home || machine.location.is_some(),
             "--mount-as home needs the location of this machine; give --location"
         );
+        ensure!(
+            machine.mount.is_some() || self.mount_option.is_empty(),
+            "--mount-option needs a mount, and this machine has none; give --mount DIR"
+        );
+        machine.mount_as = Some(mode);
+        let mut options = machine.mount_options();
+        if options.mount_mode() != mode {
+            machine.set_mode(&mut options, mode);
+        }
+        change(&mut options, &self.unset_mount_option, &self.mount_option);
+        if is_new_mode || options != machine.mount_options() {
+            options.check_for_mount()?;
+            machine.mount_options = Some(options);
+        }
         Ok(())
     }
+
+    fn apply_gateway(&self, machine: &mut Machine) -> anyhow::Result<()> {
+        machine.s3 = self.s3.or(machine.s3).filter(|_| !self.no_s3);
+        ensure!(
+            machine.s3.is_some() || self.s3_option.is_empty(),
+            "--s3-option needs a gateway, and this machine has none; give --s3 ADDRESS:PORT"
+        );
+        let former = machine.s3_options.clone();
+        change(
+            &mut machine.s3_options,
+            &self.unset_s3_option,
+            &self.s3_option,
+        );
+        if machine.s3_options != former {
+            machine.s3_options.check_for_gateway()?;
+        }
+        Ok(())
+    }
+}
+
+fn change(options: &mut ServiceOptions, unset: &[String], set: &[ServiceOption]) {
+    for name in unset {
+        // This is no error, because a container repeats its command.
+        if !options.has(name) {
+            notice(&format!(
+                "the option {name} is not set, so there is nothing to remove"
+            ));
+        }
+        options.unset(name);
+    }
+    options.set(set);
 }
 
 /// Chooses the address at which others reach a node, unless the user has given one.

@@ -6,7 +6,14 @@ use crate::units;
 use anyhow::{Context as _, bail, ensure};
 use qsfs_admin::internal::ParseError;
 use qsfs_agent::BackendSpec;
-use qsfs_agent::internal::{MARKER_FILE, is_remote_address, is_vacant};
+use qsfs_agent::internal::{
+    ConfiguredBackend, MARKER_FILE, configured_backends, is_remote_address, is_vacant,
+};
+use qsfs_proto::api::Intent;
+use qsfs_proto::context::Context;
+use qsfs_proto::identity::Identity;
+use qsfs_zstor::id::ClientId;
+use qsfs_zstor::random::os_rng;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
@@ -104,10 +111,17 @@ pub(super) fn plan(machine: &mut Machine, given: &[DiskArgument]) -> anyhow::Res
         return Ok(());
     }
     machine.backends.retain(|backend| backend.is_added);
-    let is_known = |dir: &Path| machine.backends.iter().any(|backend| backend.disk == dir);
+    // `qsfs backend attach` and `qsfs backend replace` give the agent disks too.
+    let (hosted, _) = configured_backends(&machine.agent_dir())
+        .filter(|_| !machine.backends.is_empty())
+        .unwrap_or_default();
+    let is_known = |dir: &Path| {
+        machine.backends.iter().any(|backend| backend.disk == dir)
+            || hosted.iter().any(|backend| is_on(backend, dir))
+    };
     given
         .iter()
-        .for_each(|disk| mention_other_size(machine, disk));
+        .for_each(|disk| mention_other_size(&hosted, disk));
     let mut new: Vec<(PathBuf, Option<u64>)> = Vec::new();
     // A disk that has died since must not keep a container from starting.
     for disk in given.iter().filter(|disk| !is_known(&disk.dir)) {
@@ -143,10 +157,83 @@ pub(super) fn plan(machine: &mut Machine, given: &[DiskArgument]) -> anyhow::Res
     Ok(())
 }
 
+/// Whether the backend is this directory, or lies directly in it and is not a disk of its own.
+fn is_on(backend: &ConfiguredBackend, disk: &Path) -> bool {
+    backend.dir == disk
+        || (backend.dir.parent() == Some(disk) && !crate::mount::is_mounted(&backend.dir))
+}
+
+/// Returns the backends of the agent that the cluster has not retired.
+pub(super) async fn in_service(machine: &Machine) -> anyhow::Result<Vec<ConfiguredBackend>> {
+    let Some((mut hosted, metad)) = configured_backends(&machine.agent_dir()) else {
+        return Ok(Vec::new());
+    };
+    let identity = Identity::load(&machine.agent_dir().join(qsfs_admin::internal::IDENTITY_DIR))?;
+    let client = Context::new(metad, identity, None).client(ClientId::random(&mut os_rng()))?;
+    let mut listed = client.backends().await?;
+    listed.retain(|backend| backend.intent != Intent::Retire);
+    hosted.retain(|own| listed.iter().any(|backend| Some(backend.id) == own.id));
+    Ok(hosted)
+}
+
+/// Returns the backends for a new disk at the path of a retired one, and nothing for any other known disk.
+///
+/// The command of a container still names a disk after its retirement. So the retired disk is not taken back, and
+/// neither is the empty directory at which it was mounted.
+pub(super) async fn plan_successor(
+    machine: &Machine,
+    given: &DiskArgument,
+) -> anyhow::Result<Vec<BackendSpec>> {
+    let Ok(disk) = given.real_dir() else {
+        return Ok(Vec::new());
+    };
+    // A disk that cannot be read is not a new one.
+    let is_blank = |dir: &Path| matches!(dir.join(MARKER_FILE).try_exists(), Ok(false));
+    let (hosted, _) = configured_backends(&machine.agent_dir()).unwrap_or_default();
+    if hosted
+        .iter()
+        .any(|backend| is_on(backend, &disk) && !is_blank(&backend.dir))
+    {
+        return Ok(Vec::new());
+    }
+    let shown = disk.display();
+    let serving = in_service(machine).await?;
+    if let Some(id) = serving
+        .iter()
+        .find(|backend| is_on(backend, &disk))
+        .and_then(|backend| backend.id)
+    {
+        notice(&format!(
+            "{shown} lacks the data of backend {id}. Mount its disk; if this is a new disk, run `qsfs backend replace \
+             {id} {shown}/qsfs=SIZE --apply`"
+        ));
+        return Ok(Vec::new());
+    }
+    let dirs = backend_dirs(&disk, false)?;
+    let is_own_disk =
+        ![device_of(&disk.join(".."))?, device_of(&machine.data)?].contains(&device_of(&disk)?);
+    if !is_own_disk || !dirs.iter().all(|dir| is_blank(dir)) {
+        notice(&format!(
+            "{shown} is left out, because its backend is retired and no new disk is mounted there. To use it anyway, \
+             run `qsfs backend attach {shown}/qsfs=SIZE --apply`"
+        ));
+        return Ok(Vec::new());
+    }
+    let capacity_bytes = given
+        .capacity_bytes
+        .map_or_else(|| usable_bytes(&disk, &machine.data), Ok)?;
+    Ok(dirs
+        .into_iter()
+        .map(|dir| BackendSpec {
+            dir,
+            capacity_bytes,
+        })
+        .collect())
+}
+
 /// Says that a size was ignored, because the disk has one already.
-fn mention_other_size(machine: &Machine, disk: &DiskArgument) {
-    let backends = machine.backends.iter();
-    let sizes = backends.filter(|backend| backend.disk == disk.dir);
+fn mention_other_size(hosted: &[ConfiguredBackend], disk: &DiskArgument) {
+    let sizes = hosted.iter().filter(|backend| is_on(backend, &disk.dir));
     let bytes: u64 = sizes.map(|backend| backend.capacity_bytes).sum();
     // The two backends of a single disk may have lost a byte to rounding.
     if bytes > 0

@@ -1,12 +1,17 @@
 //! `machine.toml`: what `qsfs init` or `qsfs join` has decided for this machine.
 
+use super::options::ServiceOptions;
+use super::services::Service;
+use super::systemd;
+use crate::quiet_disks::AppliedQuiet;
 use anyhow::Context as _;
 use clap::ValueEnum;
 use qsfs_admin::address::{self, DaemonAddresses};
 use qsfs_disk::atomic_file::{self, FileMode};
 use qsfs_metad::node::datadir::DataDir;
-use qsfs_zstor::id::{LocationName, VolumeName};
+use qsfs_zstor::id::{LocationName, VolumeId, VolumeName};
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 use std::io::ErrorKind;
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -32,14 +37,29 @@ pub(crate) struct Machine {
     /// The port of the metadata node, if it is not the usual one.
     pub(super) port: Option<u16>,
     pub(super) has_metad: bool,
+    /// The name that the volume had at the last set-up.
     pub(crate) volume: Option<VolumeName>,
+    #[serde(with = "hex_id", skip_serializing_if = "Option::is_none")]
+    pub(super) volume_id: Option<VolumeId>,
+    /// The earlier names of the volume, oldest first. Services and the command of a container may still have them.
+    pub(super) former_names: Vec<VolumeName>,
+    /// Whether systemd runs the processes, so that their files in `/etc/default` own the options.
+    pub(super) has_units: bool,
+    /// The services that must be restarted, because their options or their kit have changed.
+    pub(super) outdated: BTreeSet<Service>,
     /// Where `qsfs init` writes the recovery kit.
     pub(super) kit: Option<PathBuf>,
-    /// The retention that `qsfs init` was last asked for.
+    /// The retention that `qsfs init` has last set.
     pub(super) retain_ms: Option<u64>,
     pub(super) mount: Option<PathBuf>,
     pub(super) mount_as: Option<MountMode>,
+    /// All options of the mount. If there is no such list, they follow from `mount_as`.
+    pub(super) mount_options: Option<ServiceOptions>,
     pub(super) s3: Option<SocketAddr>,
+    /// The options of the gateway, without its address.
+    pub(super) s3_options: ServiceOptions,
+    pub(super) applied: AppliedQuiet,
+    /// The disks that the set-up was given. The agent knows what has become of them.
     pub(super) backends: Vec<PlannedBackend>,
 }
 
@@ -49,7 +69,7 @@ pub(super) struct PlannedBackend {
     pub(super) disk: PathBuf,
     pub(super) dir: PathBuf,
     pub(super) capacity_bytes: u64,
-    /// Whether the agent has the backend.
+    /// Whether the agent has got the backend.
     pub(super) is_added: bool,
 }
 
@@ -65,11 +85,47 @@ pub(super) enum MountMode {
     Writer,
     /// Writable together with other machines, which must all mount in this way
     Shared,
+    /// Read-only until the volume has no writer, and then its writer
+    // Version 0.9.0 must be able to read the file. The options of the mount tell the two modes apart.
+    #[serde(rename(serialize = "reader"))]
+    Standby,
+}
+
+/// Writes an id as commands print it.
+mod hex_id {
+    use qsfs_zstor::id::VolumeId;
+    use serde::de::Error as _;
+    use serde::{Deserialize as _, Deserializer, Serialize as _, Serializer};
+
+    pub(super) fn serialize<S: Serializer>(
+        id: &Option<VolumeId>,
+        to: S,
+    ) -> Result<S::Ok, S::Error> {
+        id.map(|id| id.to_string()).serialize(to)
+    }
+
+    pub(super) fn deserialize<'a, D: Deserializer<'a>>(
+        from: D,
+    ) -> Result<Option<VolumeId>, D::Error> {
+        String::deserialize(from)?
+            .parse()
+            .map(Some)
+            .map_err(D::Error::custom)
+    }
 }
 
 impl Machine {
-    /// Reads the file of a data directory, if it has one.
+    /// Returns the machine of a data directory, if it has one, with the present settings of its services.
     pub(crate) fn load(data: &Path) -> anyhow::Result<Option<Self>> {
+        let mut machine = Self::read(data)?;
+        if let Some(machine) = machine.as_mut().filter(|machine| machine.has_units) {
+            systemd::read_settings(machine)?;
+        }
+        Ok(machine)
+    }
+
+    /// Reads the file of a data directory, if it has one.
+    pub(super) fn read(data: &Path) -> anyhow::Result<Option<Self>> {
         let path = data.join(FILE_NAME);
         let failed = || format!("reading {}", path.display());
         let bytes = match std::fs::read(&path) {
@@ -79,11 +135,16 @@ impl Machine {
         let saved: Self = toml::from_str(&qsfs_proto::text::decode(&bytes)).with_context(failed)?;
         Ok(Some(Self {
             data: data.to_owned(),
+            mount_as: saved
+                .mount_options
+                .as_ref()
+                .map(ServiceOptions::mount_mode)
+                .or(saved.mount_as),
             ..saved
         }))
     }
 
-    /// Takes name, location and address from the metadata node that a recovery has made on this machine.
+    /// Takes name, location and address from the metadata node of this machine.
     pub(super) fn around_metad(self) -> anyhow::Result<Self> {
         let (node, ..) = DataDir::read(&self.metad_dir())?;
         let listen: Option<SocketAddr> = node.listen.parse().ok();
@@ -111,6 +172,18 @@ impl Machine {
             text.as_bytes(),
             FileMode::Private,
         )?)
+    }
+
+    /// Notes the name that the volume has in the cluster. Services and directories keep their names.
+    pub(super) fn rename_volume(&mut self, name: VolumeName) {
+        let former = self.volume.replace(name.clone());
+        let former = former.filter(|former| *former != name && !self.former_names.contains(former));
+        self.former_names.extend(former);
+    }
+
+    /// The names that the volume has had on this machine, oldest first.
+    pub(super) fn volume_names(&self) -> impl Iterator<Item = &VolumeName> {
+        self.former_names.iter().chain(&self.volume)
     }
 
     pub(super) fn metad_dir(&self) -> PathBuf {
@@ -154,7 +227,11 @@ impl Machine {
 
     /// Whether the mount becomes the writer when this location becomes the main home.
     pub(crate) fn mount_follows_home(&self) -> bool {
-        self.has_metad && matches!(self.mount_as, Some(MountMode::Home | MountMode::Shared))
+        self.has_metad
+            && matches!(
+                self.mount_as,
+                Some(MountMode::Home | MountMode::Shared | MountMode::Standby)
+            )
     }
 
     pub(super) fn location(&self) -> anyhow::Result<&LocationName> {

@@ -1,8 +1,10 @@
 //! `qsfs init`: create a cluster on this machine, with its disks and a mounted volume.
 
 use super::arguments::{InitArguments, choose_address};
+use super::file::Machine;
 use super::setup::Setup;
-use super::{checks, disks, questions};
+use super::{checks, disks, kits, questions};
+use crate::output::notice;
 use crate::units;
 use crate::volume::NewVolume;
 use anyhow::{Context as _, bail, ensure};
@@ -10,7 +12,7 @@ use qsfs_admin::connection::ClusterConnection;
 use qsfs_metad::BootstrapOptions;
 use qsfs_proto::api::{ClusterSettings, MetadError, Mutation, VolumeSettings};
 use qsfs_volume::kit::RecoveryKit;
-use qsfs_zstor::id::VolumeName;
+use qsfs_zstor::id::{VolumeId, VolumeName};
 use qsfs_zstor::placement::{RequiredSurvival, roomiest_policy};
 use std::path::Path;
 
@@ -19,6 +21,8 @@ const DEFAULT_VOLUME: &str = "files";
 pub(crate) async fn run(arguments: InitArguments, cluster: Option<&Path>) -> anyhow::Result<()> {
     let mut setup = Setup::open(&arguments.machine, true, cluster).await?;
     decide(&mut setup, &arguments)?;
+    let new_kit = read_new_kit(&mut setup, &arguments)?;
+    let retain_ms = new_retention(&mut setup, &arguments);
     if !setup.machine.metad_exists() {
         check(&setup).await?;
     }
@@ -27,19 +31,95 @@ pub(crate) async fn run(arguments: InitArguments, cluster: Option<&Path>) -> any
             bootstrap(setup, &arguments).await?;
         }
         setup.start_metad().await?;
+        if check_name(&setup.machine, &arguments).is_err() {
+            setup.follow_name().await?;
+            check_name(&setup.machine, &arguments)?;
+        }
         setup.start_agent(None).await?;
         let admin = setup.admin()?;
         setup.wait_for_backends(&admin).await?;
-        let kit = find_or_create_volume(setup, &admin).await?;
-        if let Some(retain) = arguments.retain {
-            let (volume, retain_ms) = (kit.volume_id, units::millis(retain));
+        let kit = match setup.machine.volume_id {
+            Some(id) => find_kit(setup, &admin, id, new_kit).await,
+            None => {
+                let kit = find_or_create_volume(setup, &admin).await?;
+                setup.machine.volume_id = Some(kit.volume_id);
+                Ok(kit)
+            }
+        };
+        if let Some((volume, retain_ms)) = setup.machine.volume_id.zip(retain_ms) {
             admin
                 .apply(Mutation::SetRetention { volume, retain_ms })
                 .await?;
+            setup.machine.retain_ms = Some(retain_ms);
         }
-        setup.start_volume(&kit).await
+        setup.machine.save()?;
+        match kit {
+            // A machine that only stores data needs neither its first volume nor a key.
+            Err(_) if setup.machine.volume_services().is_empty() => Ok(()),
+            kit => setup.start_volume(&kit?).await,
+        }
     };
     setup.run(steps).await
+}
+
+/// Returns the retention to set. A value that is only repeated must not undo a later `qsfs volume set`.
+fn new_retention(setup: &mut Setup, arguments: &InitArguments) -> Option<u64> {
+    let machine = &mut setup.machine;
+    let retain_ms = units::millis(arguments.retain?);
+    if machine.retain_ms != Some(retain_ms) || machine.volume_id.is_none() {
+        machine.is_complete = false;
+        return Some(retain_ms);
+    }
+    if machine.has_units {
+        notice(
+            "this --retain was applied before, and is not applied again; `qsfs volume set` changes the retention",
+        );
+    }
+    None
+}
+
+/// Reads `--kit` on a machine that has its volume, as after a rotation of the key at another home.
+fn read_new_kit(
+    setup: &mut Setup,
+    arguments: &InitArguments,
+) -> anyhow::Result<Option<RecoveryKit>> {
+    let Some((path, id)) = arguments.kit.as_ref().zip(setup.machine.volume_id) else {
+        return Ok(None);
+    };
+    let read = || {
+        let kit = RecoveryKit::load(path)?;
+        ensure!(
+            kit.volume_id == id && kits::may_write(&kit),
+            "{} is not a whole kit of the volume {}; `qsfs key export-kit` writes one",
+            path.display(),
+            setup.machine.volume_name()
+        );
+        Ok(kit)
+    };
+    match read() {
+        Ok(kit) => Ok(Some(setup.choose_kit(kit))),
+        // The owner may have taken the kit away, as advised.
+        Err(_) if setup.machine.kit == Some(std::path::absolute(path)?) => Ok(None),
+        Err(error) if setup.machine.has_units && path.exists() => Err(error),
+        Err(error) => {
+            notice(&format!(
+                "--kit is ignored, and the saved kit stays: {error:#}"
+            ));
+            Ok(None)
+        }
+    }
+}
+
+fn check_name(machine: &Machine, arguments: &InitArguments) -> anyhow::Result<()> {
+    ensure!(
+        arguments
+            .volume
+            .as_ref()
+            .is_none_or(|given| machine.volume_names().any(|name| name == given)),
+        "this machine was set up with the volume {}; `qsfs volume create` makes further ones",
+        machine.volume_name()
+    );
+    Ok(())
 }
 
 fn decide(setup: &mut Setup, arguments: &InitArguments) -> anyhow::Result<()> {
@@ -47,18 +127,17 @@ fn decide(setup: &mut Setup, arguments: &InitArguments) -> anyhow::Result<()> {
     machine.has_metad = true;
     arguments.machine.apply_place(machine)?;
     machine.location()?;
-    machine.retain_ms = arguments.retain.map(units::millis).or(machine.retain_ms);
     ensure!(
         !machine.backends.is_empty(),
         "the first machine needs a disk; give its directory, such as --disk /disks/a"
     );
     choose_address(machine, None)?;
     if machine.metad_exists() {
-        ensure!(
-            arguments.volume.is_none() || arguments.volume == machine.volume,
-            "this machine was set up with the volume {}; `qsfs volume create` makes further ones",
-            machine.volume_name()
-        );
+        match check_name(machine, arguments) {
+            // It may be a new name, which only the running metadata node can tell.
+            Err(_) if !machine.has_units => machine.is_complete = false,
+            checked => checked?,
+        }
     } else {
         let mut volume = arguments.volume.clone().or(machine.volume.take());
         if volume.is_none() {
@@ -75,8 +154,14 @@ fn decide(setup: &mut Setup, arguments: &InitArguments) -> anyhow::Result<()> {
         };
         machine.kit = Some(std::path::absolute(dir.join(format!("{volume}.kit")))?);
         (machine.volume, machine.mount, machine.mount_as) = (Some(volume), None, None);
+        machine.volume_id = None;
+        machine.mount_options = None;
     }
-    if let Some(kit) = arguments.kit.as_ref().filter(|_| !machine.is_complete) {
+    if let Some(kit) = arguments
+        .kit
+        .as_ref()
+        .filter(|_| !machine.is_complete && machine.volume_id.is_none())
+    {
         machine.kit = Some(std::path::absolute(kit)?);
     }
     arguments.machine.apply_mount(machine, true)
@@ -132,38 +217,58 @@ async fn bootstrap(setup: &Setup, arguments: &InitArguments) -> anyhow::Result<(
     Ok(())
 }
 
-/// Returns the kit of the volume, which is created if an earlier run has not done that.
+/// Returns the kit of the volume that an earlier run has created.
+async fn find_kit(
+    setup: &mut Setup,
+    admin: &ClusterConnection,
+    id: VolumeId,
+    given: Option<RecoveryKit>,
+) -> anyhow::Result<RecoveryKit> {
+    let name = match admin.client().volume_by_id(id).await {
+        Err(MetadError::NoSuchVolume(_)) => {
+            return setup.adopt_namesake().await.with_context(|| {
+                format!(
+                    "the volume {} has been removed; bring it back with `qsfs volume undelete`, or repeat this \
+                     command with --no-mount --no-s3",
+                    setup.machine.volume_name()
+                )
+            });
+        }
+        volume => volume?.name,
+    };
+    let written = || RecoveryKit::load(setup.machine.kit.as_ref()?).ok();
+    let kit = given.or_else(|| setup.saved_kit()).or_else(written);
+    kit.filter(|kit| kit.volume_id == id).with_context(|| {
+        format!("the kit of volume {name} is not on this machine; give it with --kit FILE")
+    })
+}
+
+/// Returns the kit of a volume whose id is not known. Only the first volume of a cluster is ever created.
 async fn find_or_create_volume(
     setup: &Setup,
     admin: &ClusterConnection,
 ) -> anyhow::Result<RecoveryKit> {
     let name = setup.machine.volume.clone().context("there is no volume")?;
     let path = setup.machine.kit.clone().context("there is no kit")?;
-    match admin.client().volume(&name).await {
-        Err(MetadError::NoSuchVolume(_)) => {}
-        Err(error) => return Err(error.into()),
-        Ok(volume) => {
-            // The owner may have taken the kit away, as advised.
-            let kits = [setup.saved_kit(admin.context())?, path.clone()]
-                .map(|path| RecoveryKit::load(&path));
-            if let Some(kit) = kits
-                .into_iter()
-                .flatten()
-                .find(|kit| kit.volume_id == volume.id)
-            {
-                return Ok(kit);
-            }
-            if volume.epoch.0 > 0 {
-                bail!(
-                    "the kit of volume {name} is not on this machine; put it back at {}",
-                    path.display()
-                );
-            }
-            // An interruption has come between the volume and its key, so nothing can have been written.
+    let volumes = admin.client().volumes().await?;
+    if let Ok(kit) = RecoveryKit::load(&path)
+        && volumes.iter().any(|volume| volume.id == kit.volume_id)
+    {
+        return Ok(kit);
+    }
+    match &volumes[..] {
+        [] => {}
+        // An interruption has come between the volume and its key, so nothing can have been written.
+        [volume] if volume.name == name && volume.epoch.0 == 0 && !setup.saved.is_complete => {
             admin
                 .apply(Mutation::DeleteVolume { volume: volume.id })
                 .await?;
         }
+        _ => bail!(
+            "the kit of volume {name} is not on this machine; put it back at {}. If that volume was never made, run \
+             `qsfs volume create {name}`",
+            path.display()
+        ),
     }
     let mut backends = qsfs_admin::policy::candidates(admin).await?;
     let known = admin.client().backends().await?;

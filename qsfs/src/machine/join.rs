@@ -4,8 +4,9 @@
 //! third location. A machine without disks is a client. Any machine with a kit mounts its volume.
 
 use super::arguments::{JoinArguments, choose_address};
+use super::file::MountMode;
 use super::setup::Setup;
-use super::{checks, questions};
+use super::{checks, kits, questions};
 use crate::output::notice;
 use anyhow::{Context as _, bail, ensure};
 use qsfs_metad::JoinOptions;
@@ -30,22 +31,21 @@ pub(crate) async fn run(arguments: JoinArguments, cluster: Option<&Path>) -> any
     let token = read_token(&setup, &arguments)?;
     setup.machine.has_metad |= arguments.voter && !setup.machine.is_node();
     arguments.machine.apply_place(&mut setup.machine)?;
-    let kit = read_kit(&mut setup, &arguments)?;
-    check_one_cluster(&setup, token.as_ref(), kit.as_ref())?;
+    let given = read_kit(&mut setup, &arguments)?;
+    check_one_cluster(&setup, token.as_ref(), given.as_ref())?;
     decide_roles(&mut setup, token.as_ref(), arguments.voter).await?;
-    let may_write = kit
-        .as_ref()
-        .is_none_or(|kit| !kit.identity.peer().is_read_only());
+    follow_new_place(&mut setup);
+    let kit = given.clone().map(|kit| setup.choose_kit(kit));
+    let may_write = given.iter().chain(&kit).all(kits::may_write);
     arguments
         .machine
         .apply_mount(&mut setup.machine, may_write)?;
-    // A kit from a key rotation is work for a machine that is otherwise complete.
-    if kit.as_ref().is_some_and(|kit| !setup.has_saved(kit)) {
-        setup.restart_mount();
-    }
-    if let Some(kit) = kit.as_ref().filter(|_| arguments.kit.is_some()) {
-        let wait = arguments.machine.is_foreground().then_some(FOREGROUND_WAIT);
+    let wait = arguments.machine.is_foreground().then_some(FOREGROUND_WAIT);
+    if let Some(kit) = given.as_ref().filter(|_| arguments.kit.is_some()) {
         replace_refused_certificate(&mut setup, kit, wait).await?;
+    }
+    if let Some(kit) = &kit {
+        replace_read_only_certificate(&mut setup, kit, wait).await?;
     }
     let steps = async |setup: &mut Setup| {
         let in_role = |role| token.as_ref().map(|token| token.for_role(role));
@@ -100,6 +100,16 @@ pub(crate) async fn run(arguments: JoinArguments, cluster: Option<&Path>) -> any
     setup.run(steps).await
 }
 
+/// The option `--home` of a mount depends on the location and the roles, which a client may still change.
+fn follow_new_place(Setup { machine, saved, .. }: &mut Setup) {
+    let has_changed = machine.location != saved.location || machine.has_metad != saved.has_metad;
+    if has_changed && let Some(mode @ (MountMode::Home | MountMode::Shared)) = machine.mount_as {
+        let mut options = machine.mount_options();
+        machine.set_mode(&mut options, mode);
+        machine.mount_options = Some(options);
+    }
+}
+
 /// Returns the refusal, if the cluster does not accept this certificate. `wait` shortens the client's own deadline.
 async fn refusal_of(
     context: &Context,
@@ -135,12 +145,37 @@ async fn replace_refused_certificate(
     {
         return Ok(());
     }
+    take_certificate(setup, &present, kit, wait).await
+}
+
+/// Gives a machine that has joined as a reader the certificate of the kit, once its mount shall write.
+async fn replace_read_only_certificate(
+    setup: &mut Setup,
+    kit: &RecoveryKit,
+    wait: Option<Duration>,
+) -> anyhow::Result<()> {
+    let writes = setup.machine.mount_as != Some(MountMode::Reader);
+    match Context::load(&setup.cluster_file()?) {
+        Ok(present) if writes && present.identity().peer().is_read_only() => {
+            take_certificate(setup, &present, kit, wait).await
+        }
+        _ => Ok(()),
+    }
+}
+
+async fn take_certificate(
+    setup: &mut Setup,
+    present: &Context,
+    kit: &RecoveryKit,
+    wait: Option<Duration>,
+) -> anyhow::Result<()> {
     let new = Context::new(present.endpoints().to_vec(), kit.identity.clone(), None);
     if let Some(refusal) = refusal_of(&new, kit, wait).await {
         return Err(refusal)
             .context("the kit is refused; an admin writes a new one with `qsfs key export-kit`");
     }
-    new.save(&file)?;
+    new.save(&setup.cluster_file()?)?;
+    setup.has_new_certificate = true;
     setup.restart_mount();
     Ok(())
 }
@@ -168,17 +203,16 @@ fn read_token(setup: &Setup, arguments: &JoinArguments) -> anyhow::Result<Option
 
 /// Returns the kit that the user gives, or else the one that an earlier run has saved, and notes its volume.
 fn read_kit(setup: &mut Setup, arguments: &JoinArguments) -> anyhow::Result<Option<RecoveryKit>> {
-    let saved = Context::load(&setup.cluster_file()?)
-        .ok()
-        .and_then(|context| setup.saved_kit(&context).ok());
-    let saved = saved.filter(|path| path.exists());
+    let saved = setup.saved_kit();
+    let has_saved = saved.is_some();
     // The owner may have taken the kit away after the first run.
     let given = arguments
         .kit
         .as_ref()
         .filter(|path| path.exists() || saved.is_none());
-    let kit = match given.or(saved.as_ref()) {
+    let kit = match given {
         Some(path) => Some(RecoveryKit::load(path)?),
+        None if has_saved => saved,
         None if setup.machine.is_complete => None,
         None => questions::ask_with(
             "Where is the recovery kit of the volume? Press Enter if this machine shall not read the files",
@@ -187,12 +221,17 @@ fn read_kit(setup: &mut Setup, arguments: &JoinArguments) -> anyhow::Result<Opti
     };
     let machine = &mut setup.machine;
     match &kit {
-        Some(kit) if saved.is_some() && machine.volume.as_ref() != Some(&kit.volume) => bail!(
+        // A kit has the name that its volume had when it was written.
+        Some(kit) if machine.volume_id == Some(kit.volume_id) => {}
+        Some(kit) if has_saved && machine.volume.as_ref() != Some(&kit.volume) => bail!(
             "this machine was set up with the volume {}; mount {} with `qsfs mount`, or with a service of its own",
             machine.volume_name(),
             kit.volume
         ),
-        Some(kit) => machine.volume = Some(kit.volume.clone()),
+        Some(kit) => {
+            machine.volume = Some(kit.volume.clone());
+            machine.volume_id = Some(kit.volume_id);
+        }
         None if machine.is_complete => {}
         None => ensure!(
             machine.volume.is_none(),

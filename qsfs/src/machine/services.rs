@@ -1,6 +1,7 @@
 //! The processes of a machine, whether systemd or the [supervisor] runs them.
 
 use super::file::{Machine, MountMode};
+use super::options::{MODE_NAMES, ServiceOption, ServiceOptions};
 use super::{DATA_DIR, supervisor, systemd};
 use crate::write_back::run_until;
 use anyhow::{Context as _, ensure};
@@ -11,6 +12,7 @@ use qsfs_proto::client::{MetadClient, Timing};
 use qsfs_volume::control::{Client, requests};
 use qsfs_zstor::id::ClientId;
 use qsfs_zstor::random::os_rng;
+use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::fs::File;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -24,7 +26,8 @@ const ANSWER_DEADLINE: Duration = Duration::from_secs(10);
 const STOP_DEADLINE: Duration = Duration::from_secs(60);
 
 /// A process of a machine.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
 pub(crate) enum Service {
     Metad,
     Agent,
@@ -70,26 +73,63 @@ impl Machine {
         self.volume.as_ref().map_or("", |name| name.as_str())
     }
 
-    /// The options of `qsfs mount`. Other users may use the mount of root, as they may use any other disk.
-    pub(super) fn mount_options(&self) -> Vec<String> {
+    /// The mount and the gateway, as far as the machine has them.
+    pub(super) fn volume_services(&self) -> Vec<Service> {
+        let mut services = self.services();
+        services.retain(|service| matches!(service, Service::Mount | Service::Gateway));
+        services
+    }
+
+    /// The name of the volume at the first set-up, which its services keep.
+    pub(super) fn first_volume_name(&self) -> &str {
+        self.volume_names().next().map_or("", |name| name.as_str())
+    }
+
+    /// The value of [`crate::volume::pinned::VARIABLE`] for a service that knows the volume by this name.
+    pub(super) fn pin(&self, name: &str) -> Option<String> {
+        self.volume_id.map(|id| format!("{name}:{id}"))
+    }
+
+    /// The options of `qsfs mount`. By default, other users may use the mount of root, as they may use any other disk.
+    pub(super) fn mount_options(&self) -> ServiceOptions {
+        self.mount_options.clone().unwrap_or_else(|| {
+            let mut options = ServiceOptions::default();
+            self.set_mode(&mut options, self.mount_as.unwrap_or(MountMode::Reader));
+            if nix::unistd::geteuid().is_root() {
+                options.set(&[ServiceOption::Listed("allow_other".into())]);
+            }
+            options
+        })
+    }
+
+    /// Replaces the options that say how the volume is mounted.
+    pub(super) fn set_mode(&self, options: &mut ServiceOptions, mode: MountMode) {
+        let long = |text: &str| ServiceOption::Long(text.to_owned());
         let home = self
             .location
             .as_ref()
-            .map(|location| format!("--home={location}"));
-        let mut options: Vec<String> = match self.mount_as.unwrap_or(MountMode::Reader) {
+            .map(|location| long(&format!("home={location}")));
+        let wanted: Vec<_> = match mode {
             MountMode::Home => home.into_iter().collect(),
-            MountMode::Reader => vec!["-o".into(), "ro".into()],
+            MountMode::Reader => vec![ServiceOption::Listed("ro".into())],
             MountMode::Writer => Vec::new(),
+            MountMode::Standby => vec![long("standby")],
             MountMode::Shared => home
                 .filter(|_| self.has_metad)
                 .into_iter()
-                .chain(["--shared".into()])
+                .chain([long("shared")])
                 .collect(),
         };
-        if nix::unistd::geteuid().is_root() {
-            options.extend(["-o".into(), "allow_other".into()]);
+        for name in MODE_NAMES {
+            options.unset(name);
         }
-        options
+        options.set(&wanted);
+    }
+
+    /// The options of `qsfs s3 serve`, with the address.
+    pub(super) fn gateway_words(&self) -> Vec<String> {
+        let listen = self.s3.map(|address| format!("--listen={address}"));
+        listen.into_iter().chain(self.s3_options.words()).collect()
     }
 
     /// Checks that a process runs and answers. It does not depend on any other machine.

@@ -1,33 +1,31 @@
 //! The steps that `qsfs init` and `qsfs join` have in common.
 
+mod summary;
+mod volume;
+
 use super::arguments::MachineArguments;
+use super::disks::{self, DiskArgument};
 use super::file::{Machine, PlannedBackend};
 use super::services::Service;
 use super::supervisor::{self, Supervisor};
 use super::{checks, systemd};
 use crate::agent::RunningAgent;
-use crate::output::{notice, print, print_plan};
+use crate::output::{notice, print_plan};
 use crate::quiet_disks::QuietArguments;
 use crate::service_user::ServiceUser;
 use crate::shutdown_signals::ShutdownSignals;
-use crate::units;
 use anyhow::{Context as _, bail, ensure};
-use qsfs_admin::connection::{self, ClusterConnection};
-use qsfs_admin::{cluster_file, saved_kit};
+use qsfs_admin::cluster_file;
+use qsfs_admin::connection::ClusterConnection;
 use qsfs_agent::control::AgentChange;
-use qsfs_agent::internal::{backend_capacity, could_keep_tails_on_ssd, has_backend};
+use qsfs_agent::internal::{configured_backends, has_backend};
 use qsfs_agent::{AgentError, AgentJoinOptions, BackendSpec};
 use qsfs_proto::api::{Mutation, Role};
-use qsfs_proto::context::Context;
-use qsfs_volume::kit::RecoveryKit;
-use std::fmt::Write as _;
 use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// Lifetime of the token for the next machine, which may be at another home.
-const NEXT_TOKEN_TTL: Duration = Duration::from_secs(24 * 3_600);
 /// Lifetime of the token that a machine makes for its own agent.
 const OWN_TOKEN_TTL: Duration = Duration::from_secs(600);
 /// Time for the cluster to learn that new backends are healthy.
@@ -37,16 +35,17 @@ const LOOK_EVERY: Duration = Duration::from_millis(200);
 /// A machine that is being set up.
 pub(super) struct Setup {
     pub(super) machine: Machine,
-    /// The machine as an earlier run has saved it.
-    saved: Machine,
+    /// The machine as it was before this command.
+    pub(super) saved: Machine,
     /// The cluster file that the user has named.
     named_cluster: Option<PathBuf>,
     /// It is `None` if systemd runs the processes.
     supervisor: Option<Supervisor>,
     /// The agent keeps these settings, so they are not part of the machine.
     quiet: QuietArguments,
-    /// Whether a running mount has an outdated key or certificate.
-    is_mount_outdated: bool,
+    given_disks: Vec<DiskArgument>,
+    /// Whether the certificate of the given kit has replaced that of the cluster file.
+    pub(super) has_new_certificate: bool,
     _lock: File,
 }
 
@@ -73,7 +72,7 @@ impl Setup {
             is_first,
             ..Machine::default()
         };
-        let machine = match Machine::load(&data)? {
+        let mut machine = match Machine::read(&data)? {
             Some(saved) if saved.is_first == is_first => saved,
             Some(saved) if saved.is_node() || saved.is_complete => bail!(
                 "this machine belongs to a cluster already, through `qsfs {}`; repeat that command instead",
@@ -91,17 +90,22 @@ impl Setup {
             ),
             _ => new,
         };
-        Ok(Self {
-            saved: machine.clone(),
+        machine.has_units = !arguments.is_foreground();
+        let mut setup = Self {
+            saved: Machine::default(),
             machine,
             named_cluster: cluster_file::named(cluster)
                 .map(std::path::absolute)
                 .transpose()?,
             supervisor: arguments.is_foreground().then(Supervisor::default),
             quiet: arguments.quiet.clone(),
-            is_mount_outdated: false,
+            given_disks: arguments.disks.clone(),
+            has_new_certificate: false,
             _lock: lock,
-        })
+        };
+        setup.catch_up().await?;
+        setup.saved = setup.machine.clone();
+        Ok(setup)
     }
 
     pub(super) fn cluster_file(&self) -> anyhow::Result<PathBuf> {
@@ -141,19 +145,35 @@ impl Setup {
         let has_work = !self.machine.is_complete || self.machine != self.saved;
         if has_work {
             checks::mount_point(&self.machine)?;
+            self.prepare_services().await?;
             self.machine.is_complete = false;
             self.machine.save()?;
             steps(self).await?;
+            self.machine.outdated.clear();
             self.machine.is_complete = true;
             self.machine.save()?;
         } else {
+            if self.supervisor.is_none() {
+                for service in self.machine.volume_services() {
+                    systemd::write_settings(&self.machine, service, self.named_cluster.as_deref())?;
+                }
+            }
             for service in self.machine.services() {
                 self.start(service, false).await?;
             }
         }
-        match self.set_quiet().await {
-            Err(error) if !has_work && self.supervisor.is_some() => notice(&format!("{error:#}")),
-            set => set?,
+        // A container must start again even without the cluster, without its SSD, or on a full disk.
+        for outcome in [
+            self.set_quiet().await,
+            self.add_successors().await,
+            self.save_if_changed(),
+        ] {
+            match outcome {
+                Err(error) if !has_work && self.supervisor.is_some() => {
+                    notice(&format!("{error:#}"))
+                }
+                outcome => outcome?,
+            }
         }
         // A container that restarts must not leave a token in its log every time.
         if has_work || self.supervisor.is_none() {
@@ -167,21 +187,75 @@ impl Setup {
         }
     }
 
-    /// Tells the agent where to keep tails, and when to wake its disks.
-    async fn set_quiet(&self) -> anyhow::Result<()> {
-        let quiet = self
-            .quiet
-            .clone()
-            .without_known_tails(&self.machine.agent_dir());
-        if !quiet.is_given() {
-            return Ok(());
+    fn save_if_changed(&self) -> anyhow::Result<()> {
+        match Machine::read(&self.machine.data)?.as_ref() == Some(&self.machine) {
+            true => Ok(()),
+            false => self.machine.save(),
         }
+    }
+
+    /// Stops the services that are no longer wanted, and notes those whose settings change.
+    async fn prepare_services(&mut self) -> anyhow::Result<()> {
+        let Self { machine, saved, .. } = self;
+        if machine.mount != saved.mount || machine.mount_options() != saved.mount_options() {
+            machine.outdated.insert(Service::Mount);
+        }
+        if machine.gateway_words() != saved.gateway_words() {
+            machine.outdated.insert(Service::Gateway);
+        }
+        for service in saved.volume_services() {
+            if machine.has_units && !machine.services().contains(&service) {
+                systemd::disable(saved, service).await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn wait_for_agent(&self) {
         let deadline = Instant::now() + BACKENDS_DEADLINE;
         while self.machine.check(Service::Agent).await.is_err() && Instant::now() < deadline {
             sleep(LOOK_EVERY).await;
         }
-        let plan = quiet.ask_agent(&self.machine.agent_dir(), true).await?;
-        print_plan(&plan, true)
+    }
+
+    /// Tells the agent where to keep tails, and when to wake its disks.
+    async fn set_quiet(&mut self) -> anyhow::Result<()> {
+        let mut applied = self.machine.applied.clone();
+        let mut quiet = self.quiet.clone();
+        if self.supervisor.is_some() {
+            quiet = quiet.without_repeated(&mut applied);
+        }
+        let quiet = quiet.without_known_tails(&self.machine.agent_dir());
+        if quiet.is_given() {
+            self.wait_for_agent().await;
+            let plan = quiet.ask_agent(&self.machine.agent_dir(), true).await?;
+            print_plan(&plan, true)?;
+        }
+        self.machine.applied = applied;
+        Ok(())
+    }
+
+    /// Gives the agent the new disks that are mounted in the place of retired ones.
+    async fn add_successors(&self) -> anyhow::Result<()> {
+        for disk in &self.given_disks {
+            let planned = disks::plan_successor(&self.machine, disk).await;
+            for BackendSpec {
+                dir,
+                capacity_bytes,
+            } in planned.context("looking for new disks at former paths")?
+            {
+                self.wait_for_agent().await;
+                let attach = AgentChange::Attach {
+                    dir,
+                    capacity_bytes,
+                    replaces: None,
+                };
+                RunningAgent::applying(self.machine.agent_dir())
+                    .change(attach)
+                    .await?;
+            }
+        }
+        Ok(())
     }
 
     /// Starts a process. During the set-up, it waits until the process answers.
@@ -348,22 +422,29 @@ impl Setup {
         ended
     }
 
-    /// Waits until the cluster has heard that all backends of this machine are healthy.
+    /// Waits until the cluster has heard that the backends which this command has added are healthy.
     pub(super) async fn wait_for_backends(&self, admin: &ClusterConnection) -> anyhow::Result<()> {
+        let (mut new, _) = configured_backends(&self.machine.agent_dir()).unwrap_or_default();
+        new.retain(|own| {
+            let has = |machine: &Machine| {
+                machine
+                    .backends
+                    .iter()
+                    .any(|backend| backend.dir == own.dir)
+            };
+            // An interrupted `qsfs init` needs all its disks for the volume.
+            let is_old =
+                has(&self.saved) && (self.saved.is_complete || self.saved.volume_id.is_some());
+            has(&self.machine) && !is_old
+        });
         let deadline = Instant::now() + BACKENDS_DEADLINE;
         loop {
-            let mut own = admin.client().backends().await?;
-            own.retain(|backend| {
-                Some(&backend.location) == self.machine.location.as_ref()
-                    && backend.node.as_str() == self.machine.name
-            });
             let facts = admin.client().backend_facts().await?;
-            let healthy = own.iter().filter(|backend| {
+            if new.iter().all(|own| {
                 facts
                     .iter()
-                    .any(|facts| facts.backend == backend.id && facts.healthy)
-            });
-            if healthy.count() >= self.machine.backends.len() {
+                    .any(|facts| Some(facts.backend) == own.id && facts.healthy)
+            }) {
                 return Ok(());
             }
             if Instant::now() > deadline {
@@ -372,142 +453,5 @@ impl Setup {
             }
             sleep(LOOK_EVERY).await;
         }
-    }
-
-    /// Where mounts and commands of this user look for the kit of the volume.
-    pub(super) fn saved_kit(&self, context: &Context) -> anyhow::Result<PathBuf> {
-        let volume = self.machine.volume.as_ref().context("there is no volume")?;
-        Ok(connection::kit_path(
-            &connection::state_dir(context)?,
-            volume,
-        ))
-    }
-
-    /// Makes a finished machine take its steps again, and restart its mount and its gateway.
-    pub(super) const fn restart_mount(&mut self) {
-        self.is_mount_outdated |= self.machine.is_complete;
-        self.machine.is_complete = false;
-    }
-
-    /// Whether the saved kit has the key of this one.
-    pub(super) fn has_saved(&self, kit: &RecoveryKit) -> bool {
-        let load = || {
-            let path = self.saved_kit(&Context::load(&self.cluster_file()?)?)?;
-            anyhow::Ok(RecoveryKit::load(&path)?)
-        };
-        load().is_ok_and(|saved| saved.volume_id == kit.volume_id && saved.has_key_of(kit))
-    }
-
-    /// Saves the kit for this user, and starts the mount and the gateway.
-    pub(super) async fn start_volume(&mut self, kit: &RecoveryKit) -> anyhow::Result<()> {
-        let copy = self.saved_kit(&Context::load(&self.cluster_file()?)?)?;
-        if !self.has_saved(kit) {
-            std::fs::create_dir_all(copy.parent().context("a kit has a directory")?)?;
-            saved_kit::set_aside(&copy)?;
-            kit.save(&copy)?;
-        }
-        if self.supervisor.is_none() && self.saved.mount.is_some() && self.machine.mount.is_none() {
-            systemd::disable(&self.machine, Service::Mount).await?;
-        }
-        for service in self.machine.services() {
-            let anew = match (service, &self.supervisor) {
-                (Service::Metad | Service::Agent, _) => continue,
-                (_, None) => {
-                    systemd::configure(&self.machine, service, self.named_cluster.as_deref(), kit)?
-                }
-                (Service::Mount, Some(_)) => false,
-                (Service::Gateway, Some(_)) => {
-                    std::fs::create_dir_all(self.machine.gateway_dir())?;
-                    kit.save(&self.machine.gateway_dir().join("gateway.kit"))
-                        .map(|()| false)?
-                }
-            };
-            self.start(service, anew || self.is_mount_outdated).await?;
-        }
-        Ok(())
-    }
-
-    async fn print_summary(&self) -> anyhow::Result<()> {
-        let machine = &self.machine;
-        let mut text = match &machine.location {
-            Some(location) => format!("{} at {location} is set up:\n", machine.name),
-            None => format!("{} is set up:\n", machine.name),
-        };
-        if machine.has_metad {
-            writeln!(
-                text,
-                "  metadata node  {}",
-                machine.metad_addresses().advertise.unwrap_or_default()
-            )?;
-        }
-        for backend in &machine.backends {
-            // The disk may have been resized or replaced since.
-            let capacity_bytes = backend_capacity(&machine.agent_dir(), &backend.dir);
-            writeln!(
-                text,
-                "  disk           {}, up to {}",
-                backend.dir.display(),
-                units::bytes(capacity_bytes.unwrap_or(backend.capacity_bytes))
-            )?;
-        }
-        if let Some(dir) = &machine.mount {
-            let mounted = qsfs_fuse_client::fuse::MountedVolume::find(dir);
-            let is_read_only =
-                mounted.is_some_and(|mounted| mounted.options().contains(&"ro".to_owned()));
-            let how = if is_read_only { ", read-only" } else { "" };
-            writeln!(
-                text,
-                "  volume         {} at {}{how}",
-                machine.volume_name(),
-                dir.display()
-            )?;
-        }
-        if let Some(address) = machine.s3 {
-            writeln!(text, "  S3 gateway     http://{address}")?;
-        }
-        if could_keep_tails_on_ssd(&machine.agent_dir()) {
-            writeln!(
-                text,
-                "\nThe disks spin, and this machine has an SSD. To let them sleep, see docs/guide/quiet-disks.md, and \
-                 run:\n  qsfs agent set --data {} --tails {} --maintenance-at 03:00 --apply",
-                machine.agent_dir().display(),
-                machine.data.display()
-            )?;
-        }
-        if let Some(kit) = &machine.kit {
-            writeln!(
-                text,
-                "\nThe recovery kit is {}.\nCopy it to a place outside this home, such as a password manager or \
-                 a USB stick.\n\
-                 Without the kit, nobody can read the volume. With it, anybody can.",
-                kit.display()
-            )?;
-        }
-        print(&text)?;
-        if machine.has_metad
-            && let Err(error) = self.print_next_steps().await
-        {
-            notice(&format!(
-                "the cluster does not answer now ({error:#}); `qsfs status` says why"
-            ));
-        }
-        Ok(())
-    }
-
-    async fn print_next_steps(&self) -> anyhow::Result<()> {
-        let admin = self.admin()?;
-        let mut text = String::new();
-        for volume in admin.client().status().await?.volumes {
-            writeln!(text, "\n{}: {}", volume.name, volume.survives)?;
-            if !volume.advice.is_empty() {
-                writeln!(text, "{}", volume.advice)?;
-            }
-        }
-        let token = crate::token::create(&admin, Role::Metad, NEXT_TOKEN_TTL).await?;
-        writeln!(
-            text,
-            "\nTo add the next machine, run this there within a day. Keep the token secret:\n  qsfs join {token}"
-        )?;
-        print(&text)
     }
 }

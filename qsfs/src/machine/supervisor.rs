@@ -5,6 +5,7 @@ use super::services::Service;
 use crate::output::notice;
 use crate::service_user::ServiceUser;
 use crate::shutdown_signals::ShutdownSignals;
+use crate::volume::pinned;
 use anyhow::{Context as _, bail};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -125,7 +126,8 @@ fn command(
     cluster: Option<&Path>,
 ) -> anyhow::Result<std::process::Command> {
     let mut command = qsfs_admin::program::command()?;
-    let volume = machine.volume_name();
+    let volume = machine.first_volume_name();
+    command.envs(machine.pin(volume).map(|pin| (pinned::VARIABLE, pin)));
     match service {
         Service::Metad => command
             .args(["metad", "serve", "--data"])
@@ -141,7 +143,7 @@ fn command(
             command
                 .args(["mount", "--foreground", volume])
                 .arg(dir)
-                .args(machine.mount_options())
+                .args(machine.mount_options().words())
         }
         Service::Gateway => {
             let dir = machine.gateway_dir();
@@ -150,13 +152,9 @@ fn command(
                 .env_remove("QSFS_CLUSTER")
                 .env("XDG_CONFIG_HOME", &dir)
                 .env("XDG_STATE_HOME", &dir);
-            command.args([
-                "s3",
-                "serve",
-                volume,
-                "--listen",
-                &machine.s3.context("there is no gateway")?.to_string(),
-            ]);
+            command
+                .args(["s3", "serve", volume])
+                .args(machine.gateway_words());
             command
                 .arg("--kit")
                 .arg(dir.join("gateway.kit"))

@@ -1,10 +1,15 @@
 //! Runs the processes of a machine as the services of the package.
+//!
+//! The files in `/etc/default` own the settings of the mount and the gateway, and people edit them. So a set-up reads
+//! them before it decides anything, and afterwards writes only the variables whose meaning has changed.
 
+use super::environment_file::{EnvironmentFile, join_words, split_words};
 use super::file::Machine;
+use super::options::ServiceOptions;
 use super::services::Service;
+use crate::output::notice;
+use crate::volume::pinned;
 use anyhow::{Context as _, bail, ensure};
-use qsfs_disk::atomic_file::{self, FileMode};
-use qsfs_volume::kit::RecoveryKit;
 use std::os::unix::fs::{PermissionsExt as _, chown};
 use std::path::{Path, PathBuf};
 use tokio::process::Command;
@@ -40,62 +45,136 @@ pub(super) async fn check() -> anyhow::Result<()> {
     systemctl(&["cat", METAD_UNIT]).await.context(advice)
 }
 
-fn unit(machine: &Machine, service: Service) -> String {
+fn unit_for(service: Service, volume: &str) -> String {
     match service {
         Service::Metad => METAD_UNIT.to_owned(),
         Service::Agent => "qsfs-agent".to_owned(),
-        Service::Mount => format!("qsfs-mount@{}", machine.volume_name()),
-        Service::Gateway => format!("qsfs-s3@{}", machine.volume_name()),
+        Service::Mount => format!("qsfs-mount@{volume}"),
+        Service::Gateway => format!("qsfs-s3@{volume}"),
     }
 }
 
-/// A line of an environment file. Within double quotes, systemd gives only these four characters a meaning.
-fn assignment(name: &str, value: &str) -> String {
-    let escape = |text: String, special: char| text.replace(special, &format!("\\{special}"));
-    let value = ['\\', '"', '`', '$']
-        .into_iter()
-        .fold(value.to_owned(), escape);
-    format!("{name}=\"{value}\"\n")
+fn settings_path(unit: &str) -> PathBuf {
+    Path::new("/etc/default").join(unit.replace('@', "-"))
 }
 
-/// Writes the settings of a mount or a gateway. Returns whether the service had other settings before.
-pub(super) fn configure(
+/// The name of the volume in the unit of a service. After a rename, the owner may have moved the service to the new
+/// name, and may have given the former name to the service of another volume.
+fn instance(machine: &Machine, service: Service) -> &str {
+    let files: Vec<_> = machine
+        .volume_names()
+        .filter_map(|name| {
+            let path = settings_path(&unit_for(service, name.as_str()));
+            Some((name.as_str(), EnvironmentFile::load(&path).ok()??))
+        })
+        .collect();
+    let mut pinned = files.iter().filter(|(_, file)| {
+        let pin = file.get(pinned::VARIABLE).zip(machine.volume_id);
+        pin.is_some_and(|(pin, id)| pin.ends_with(&id.to_string()))
+    });
+    pinned
+        .next_back()
+        .or(files.last())
+        .map_or(machine.volume_name(), |(name, _)| name)
+}
+
+fn unit(machine: &Machine, service: Service) -> String {
+    unit_for(service, instance(machine, service))
+}
+
+/// Takes the settings of the mount and the gateway from their files, as far as these exist.
+pub(super) fn read_settings(machine: &mut Machine) -> anyhow::Result<()> {
+    for service in [Service::Mount, Service::Gateway] {
+        if let Some(file) = EnvironmentFile::load(&settings_path(&unit(machine, service)))? {
+            adopt(machine, service, &file);
+        }
+    }
+    Ok(())
+}
+
+/// The defaults are those of the units.
+fn adopt(machine: &mut Machine, service: Service, file: &EnvironmentFile) {
+    let mut options = ServiceOptions::from(split_words(&file.get("OPTIONS").unwrap_or_default()));
+    if service == Service::Mount {
+        let usual = Path::new("/mnt").join(instance(machine, service));
+        if let Some(dir) = &mut machine.mount {
+            *dir = file.get("DIR").map_or(usual, PathBuf::from);
+        }
+        machine.mount_as = machine.mount_as.map(|_| options.mount_mode());
+        machine.mount_options = Some(options);
+    } else {
+        let listen = options
+            .value("listen")
+            .unwrap_or(crate::s3::DEFAULT_ADDRESS);
+        machine.s3 = machine
+            .s3
+            .map(|saved| crate::s3::parse_address(listen).unwrap_or(saved));
+        options.unset("listen");
+        machine.s3_options = options;
+    }
+}
+
+/// Writes the settings of a mount or a gateway that differ from those in its file.
+pub(super) fn write_settings(
     machine: &Machine,
     service: Service,
     cluster: Option<&Path>,
-    kit: &RecoveryKit,
-) -> anyhow::Result<bool> {
-    let mut text = String::new();
+) -> anyhow::Result<()> {
+    let path = settings_path(&unit(machine, service));
+    let former = EnvironmentFile::load(&path)?;
+    let mut file = former.clone().unwrap_or_default();
+    let mut present = machine.clone();
+    adopt(&mut present, service, &file);
     if let (Service::Mount, Some(dir)) = (service, &machine.mount) {
-        text += &assignment("DIR", &dir.to_string_lossy());
-        text += &assignment("OPTIONS", &machine.mount_options().join(" "));
-        // The service must find the cluster file and the kit where this command has put them.
-        for name in ["HOME", "XDG_CONFIG_HOME", "XDG_STATE_HOME"] {
-            text.extend(std::env::var(name).map(|value| assignment(name, &value)));
+        if former.is_none() || present.mount != machine.mount {
+            file.set("DIR", &dir.to_string_lossy());
         }
-        text.extend(cluster.map(|file| assignment("QSFS_CLUSTER", &file.to_string_lossy())));
+        if former.is_none() || present.mount_options() != machine.mount_options() {
+            file.set("OPTIONS", &join_words(&machine.mount_options().words()));
+        }
+        // The service must find the cluster file and the kit where this command has put them. Later, other values
+        // would part the mount from its state directory, which may have unpushed changes.
+        for name in ["HOME", "XDG_CONFIG_HOME", "XDG_STATE_HOME"] {
+            match (std::env::var(name).ok(), file.get(name)) {
+                (Some(own), _) if former.is_none() => file.set(name, &own),
+                (_, None) if name == "HOME" => {}
+                (own, kept) if own != kept => notice(&format!(
+                    "{name} differs between this command and {}, so the mount may not find a new kit or certificate. \
+                     To give it one, repeat this command with the value of that file",
+                    path.display()
+                )),
+                _ => {}
+            }
+        }
+        if let Some(cluster) =
+            cluster.filter(|_| former.is_none() || machine.outdated.contains(&service))
+        {
+            file.set("QSFS_CLUSTER", &cluster.to_string_lossy());
+        }
+    } else if former.is_none() || present.gateway_words() != machine.gateway_words() {
+        file.set("OPTIONS", &join_words(&machine.gateway_words()));
     }
-    if let (Service::Gateway, Some(address)) = (service, machine.s3) {
-        text += &assignment("OPTIONS", &format!("--listen {address}"));
-        install_gateway_kit(kit, &format!("/etc/qsfs-s3/{}.kit", machine.volume_name()))?;
+    if let Some(pin) = machine.pin(instance(machine, service)) {
+        file.set(pinned::VARIABLE, &pin);
     }
-    let path = PathBuf::from(format!(
-        "/etc/default/{}",
-        unit(machine, service).replace('@', "-")
-    ));
-    let former = std::fs::read_to_string(&path).ok();
-    atomic_file::replace(&path, text.as_bytes(), FileMode::Private)?;
-    Ok(former.is_some_and(|former| former != text))
+    match former.as_ref() == Some(&file) {
+        true => Ok(()),
+        false => file.save(&path),
+    }
 }
 
-fn install_gateway_kit(kit: &RecoveryKit, path: &str) -> anyhow::Result<()> {
+pub(super) fn gateway_kit(machine: &Machine) -> PathBuf {
+    format!("/etc/qsfs-s3/{}.kit", instance(machine, Service::Gateway)).into()
+}
+
+/// Lets the service of a gateway read a file.
+pub(super) fn give_to_gateway(path: &Path) -> anyhow::Result<()> {
     let group = nix::unistd::Group::from_name(GATEWAY_GROUP)?;
     let group = group
         .with_context(|| format!("the group {GATEWAY_GROUP} is missing; install the package"))?;
-    kit.save(Path::new(path))?;
     chown(path, None, Some(group.gid.as_raw()))
         .and_then(|()| std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o640)))
-        .with_context(|| format!("giving {path} to the group {GATEWAY_GROUP}"))
+        .with_context(|| format!("giving {} to the group {GATEWAY_GROUP}", path.display()))
 }
 
 /// Enables a service, and waits until it serves. With `anew`, a running service is restarted.
@@ -124,15 +203,4 @@ pub(super) async fn start(machine: &Machine, service: Service, anew: bool) -> an
 /// Stops a service, and keeps it from starting at boot.
 pub(super) async fn disable(machine: &Machine, service: Service) -> anyhow::Result<()> {
     systemctl(&["disable", "--now", &unit(machine, service)]).await
-}
-
-#[cfg(test)]
-mod tests {
-    #[test]
-    fn a_directory_stays_text_in_an_environment_file() {
-        assert_eq!(
-            super::assignment("DIR", r#"/mnt/a "$b\"#),
-            "DIR=\"/mnt/a \\\"\\$b\\\\\"\n"
-        );
-    }
 }

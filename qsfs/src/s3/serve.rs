@@ -6,6 +6,7 @@ use crate::limit::LimitOptions;
 use crate::metrics::{DaemonRole, MetricsArgument};
 use crate::output::print;
 use crate::units::{parse_duration, parse_size};
+use crate::volume::pinned::{self, WithoutCluster};
 use anyhow::{Context as _, anyhow};
 use clap::{Args, ValueEnum};
 use qsfs_admin::MountSource;
@@ -25,6 +26,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+pub(crate) const DEFAULT_ADDRESS: &str = "127.0.0.1:9000";
 /// Time between two checks whether the shared mount has given up.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
@@ -33,7 +35,7 @@ pub(crate) struct ServeArguments {
     /// Name of the volume
     volume: VolumeName,
     /// Address for clients; :9000 means all interfaces
-    #[arg(long, value_name = "ADDRESS:PORT", default_value = "127.0.0.1:9000", value_parser = parse_address)]
+    #[arg(long, value_name = "ADDRESS:PORT", default_value = DEFAULT_ADDRESS, value_parser = parse_address)]
     listen: SocketAddr,
     /// Chain of certificates for HTTPS, in PEM; it is read again when it changes
     #[arg(long, value_name = "FILE", requires = "tls_key")]
@@ -122,7 +124,7 @@ fn parse_upload_age(text: &str) -> Result<Duration, ParseError> {
 }
 
 impl ServeArguments {
-    fn gateway_options(&self) -> Result<GatewayOptions, CommandError> {
+    pub(crate) fn gateway_options(&self) -> Result<GatewayOptions, CommandError> {
         let files = self.tls_cert.clone().zip(self.tls_key.clone());
         let certificate = files
             .map(|(chain, key)| CertificateFiles::load(chain, key))
@@ -188,8 +190,13 @@ impl ServeArguments {
     }
 }
 
-pub(super) async fn run(arguments: ServeArguments, cluster: Option<&Path>) -> anyhow::Result<()> {
+pub(super) async fn run(
+    mut arguments: ServeArguments,
+    cluster: Option<&Path>,
+) -> anyhow::Result<()> {
     let gateway_options = arguments.gateway_options()?;
+    let named = || arguments.volume_options(cluster);
+    arguments.volume = pinned::resolve(&arguments.volume, named, WithoutCluster::Fail).await?;
     let options = arguments.volume_options(cluster)?;
     let (listener, url) = arguments.bind().await?;
     daemon::raise_open_file_limit(qsfs_s3::CONNECTIONS_MAX as u64);

@@ -39,7 +39,8 @@ pub(super) async fn run(
     print_plan(
         &format!(
             "rename volume {name} to {new_name}\nrunning mounts continue; new ones need the new name, also in \
-             /etc/fstab and services"
+             /etc/fstab and services\n\
+             a service follows by itself if `qsfs init` or `qsfs join` has given it QSFS_VOLUME_ID"
         ),
         apply,
     )

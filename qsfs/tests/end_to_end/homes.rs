@@ -8,6 +8,7 @@ mod household;
 mod machine;
 mod released;
 mod set_up;
+mod settings;
 mod soak;
 mod takeover;
 mod wrong_clock;
