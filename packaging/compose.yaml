@@ -9,6 +9,6 @@ services:
       test: [CMD, qsfs, health, --local]
     volumes:
       - qsfs:/var/lib/qsfs
-      - /disks:/disks
+      - /disks:/disks:rslave
 volumes:
   qsfs:
