@@ -21,6 +21,7 @@ use crate::backup::{self, BackupFacts};
 use crate::log::LogError;
 use crate::log::storage::LogStore;
 use crate::node::datadir::{DataDir, NodeFile};
+use crate::node::membership::winner::RecoveryOrigin;
 use crate::node::{self, Core, NodeError};
 use crate::options::{BOOTSTRAP_TOKEN_TTL_MS, RecoverOptions, Recovery, RestoreOptions, Restored};
 use crate::raft::Raft;
@@ -134,6 +135,16 @@ pub async fn recover(options: RecoverOptions) -> Result<Recovery, NodeError> {
             short: survivor.short.map(|error| error.to_string()),
         });
     }
+    if let Some((_, machine)) = &survivor.memory {
+        let start_s = machine
+            .read(|state| state.restarted_at_s())
+            .map_err(StateMachineError::from)?;
+        RecoveryOrigin {
+            id: node.id,
+            start_s,
+        }
+        .save(dir.path())?;
+    }
     if !interrupted {
         dir.begin_recovery()?;
     }
@@ -164,7 +175,7 @@ pub async fn recover(options: RecoverOptions) -> Result<Recovery, NodeError> {
     })))
 }
 
-fn member_row(node: &NodeFile, id: MetadId) -> MemberRow {
+pub(crate) fn member_row(node: &NodeFile, id: MetadId) -> MemberRow {
     MemberRow {
         id,
         name: node.name.clone(),

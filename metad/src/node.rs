@@ -395,7 +395,7 @@ async fn serve(
     let ended = tokio::select! {
         served = serving => served.map_err(NodeError::from),
         stopped = wait_until_stopped(core) => Err(NodeError::Raft(stopped)),
-        error = takeovers.until_taken_over(&consensus, &leader_contact) => Err(error),
+        error = takeovers.until_taken_over(&consensus, &memory, &leader_contact) => Err(error),
         () = removal::wait_until_removed(core, &leader_contact, node.id) => {
             Err(NodeError::Removed { name: node.name.clone() })
         }

@@ -374,6 +374,7 @@ async fn foreground(
     cluster: Option<&Path>,
     taken_back: Option<Arc<InheritedMount>>,
 ) -> anyhow::Result<()> {
+    qsfs_proto::process::describe(|own| own.writes_at_main_home = Some(arguments.home.is_some()));
     let mut watch = None;
     if let Some(home) = arguments.home.clone() {
         let options = options(&arguments, cluster)?;

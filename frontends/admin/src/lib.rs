@@ -11,6 +11,7 @@ mod duration;
 pub mod endpoints;
 mod error;
 pub mod history;
+mod home_copy;
 #[doc(hidden)]
 pub mod internal;
 pub mod last_push;

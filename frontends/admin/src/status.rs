@@ -1,8 +1,9 @@
 //! Reads the status of the cluster, also when the metadata nodes have no majority.
 
+use crate::home_copy::HomeCopy;
 use crate::{ClusterConnection, message, units};
 use qsfs_proto::api::{Freshness, Member, MetadError};
-use qsfs_proto::internal::{ClockFault, Homes, probe_clock};
+use qsfs_proto::internal::{ClockFault, probe_clock};
 use qsfs_proto::status::{
     Finding, FindingKind, QuorumStatus, ResilverStatus, RotStatus, SCHEMA_VERSION, Status,
     StatusVerdict, VolumeStatus,
@@ -20,13 +21,24 @@ pub struct StatusAnswer {
 
 /// Reads the status. Without a quorum, it returns what one node knows.
 pub async fn fetch(connection: &ClusterConnection) -> anyhow::Result<StatusAnswer> {
+    Ok(fetch_with_copy(connection).await?.0)
+}
+
+/// Works like [`fetch`]. If only the second of two homes answers, it also returns what that home has.
+#[doc(hidden)]
+pub async fn fetch_with_copy(
+    connection: &ClusterConnection,
+) -> anyhow::Result<(StatusAnswer, Option<HomeCopy>)> {
     let error = match connection.client().status().await {
         Ok(mut status) => {
             status.volumes.iter_mut().for_each(list_mounts_once);
-            return Ok(StatusAnswer {
-                status,
-                stale: None,
-            });
+            return Ok((
+                StatusAnswer {
+                    status,
+                    stale: None,
+                },
+                None,
+            ));
         }
         Err(error @ MetadError::NoQuorum(_)) => error,
         Err(error) => return Err(error.into()),
@@ -37,13 +49,23 @@ pub async fn fetch(connection: &ClusterConnection) -> anyhow::Result<StatusAnswe
     };
     status.volumes.iter_mut().for_each(list_mounts_once);
     let stale = observed.freshness();
-    let mut finding = no_quorum_finding(&status, stale.and_then(|fresh| fresh.age_ms), &error);
     let members = connection.client().stale().members().await;
     let members = members.unwrap_or_default();
-    let silent = connection.unreachable_members(&members).await;
+    let nodes = async {
+        let silent = connection.unreachable_members(&members).await;
+        (probe_clocks(connection, &silent).await, silent)
+    };
+    let ((clocks, silent), copy) = tokio::join!(nodes, Box::pin(second_home(connection)));
+    let main = copy.as_ref().and_then(|copy| copy.main.as_ref());
+    let cause = match (main, status.quorum.voters) {
+        (Some(main), _) => format!("the main home, {main}, does not answer"),
+        (None, 1) => format!("the only voter does not answer ({error})"),
+        (None, voters) => format!("no majority of the {voters} voters answers ({error})"),
+    };
+    let mut finding = no_quorum_finding(&cause, stale.and_then(|fresh| fresh.age_ms));
     let mut stopped = Vec::new();
     let mut findings = Vec::new();
-    for (member, fault) in silent.iter().zip(probe_clocks(connection, &silent).await) {
+    for (member, fault) in silent.iter().zip(clocks) {
         match fault {
             Some(fault) => findings.push(clock_finding(member, fault)),
             None => stopped.push(format!("{} ({})", member.name, member.address)),
@@ -56,15 +78,10 @@ pub async fn fetch(connection: &ClusterConnection) -> anyhow::Result<StatusAnswe
             stopped.join(", ")
         );
     }
-    if let Ok(Homes {
-        main: Some(main),
-        is_copy: true,
-    }) = connection.client().stale().homes().await
-    {
+    if let Some(main) = main {
         let _ = write!(
             finding.text,
-            ". Read-only mounts keep working. The main home is {main}. If it stays off, run `qsfs takeover` at the \
-             other home"
+            ". If {main} stays off, run `qsfs takeover` at the other home"
         );
     }
     // Without a quorum there is no leader, even if this node still remembers one.
@@ -82,11 +99,21 @@ pub async fn fetch(connection: &ClusterConnection) -> anyhow::Result<StatusAnswe
         }
         volume.advice.clear();
     }
+    if let Some(copy) = &copy {
+        copy.correct(&mut status);
+    }
     findings.insert(0, finding);
     findings.append(&mut status.findings);
     status.findings = findings;
     status.verdict = StatusVerdict::Critical;
-    Ok(StatusAnswer { status, stale })
+    Ok((StatusAnswer { status, stale }, copy))
+}
+
+async fn second_home(connection: &ClusterConnection) -> Option<HomeCopy> {
+    match connection.client().stale().homes().await.ok()?.is_copy {
+        true => HomeCopy::read(connection).await.ok(),
+        false => None,
+    }
 }
 
 /// Finds out for each of these silent nodes whether its clock is the reason.
@@ -124,7 +151,7 @@ fn list_mounts_once(volume: &mut VolumeStatus) {
     volume.followers = followers;
 }
 
-fn no_quorum_finding(status: &Status, age_ms: Option<u64>, error: &MetadError) -> Finding {
+fn no_quorum_finding(cause: &str, age_ms: Option<u64>) -> Finding {
     let age = match age_ms {
         Some(age_ms) => format!(
             "it was up to date {} ago",
@@ -135,10 +162,7 @@ fn no_quorum_finding(status: &Status, age_ms: Option<u64>, error: &MetadError) -
     Finding {
         name: FindingKind::NoQuorum.to_string(),
         subject: "metad".into(),
-        text: format!(
-            "no majority of the {} voters answers ({error}); this status is what one metadata node knows, and {age}",
-            status.quorum.voters
-        ),
+        text: format!("{cause}; this status is what one metadata node knows, and {age}"),
         severity: StatusVerdict::Critical,
     }
 }

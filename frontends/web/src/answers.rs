@@ -1,7 +1,8 @@
 //! The owner's questions at the top of the web page, answered from the status without any technical term.
 
+use qsfs_admin::internal::{HomeCopy, ReadableFiles};
 use qsfs_admin::units;
-use qsfs_proto::clock::now_ms;
+use qsfs_proto::clock::{format_utc, now_ms};
 use qsfs_proto::status::{
     BackendState, BackendStatus, FindingKind, Status, StatusVerdict, VolumeStatus,
 };
@@ -93,6 +94,30 @@ pub(crate) fn safety(status: &Status) -> (StatusVerdict, String) {
                 .into(),
         )
     }
+}
+
+/// Answers "Are my files safe?" at the second home, while the main home does not answer.
+pub(crate) fn safety_without_main(status: &Status, copy: &HomeCopy) -> (StatusVerdict, String) {
+    let readable = |volume: &VolumeStatus| copy.readable(status, volume);
+    if let Some(names) = names(status, |volume| readable(volume) == ReadableFiles::Doubtful) {
+        let text = format!(
+            "Perhaps not. The main home does not answer, and the disks here may lack some or all files of {names}."
+        );
+        return (StatusVerdict::Critical, text);
+    }
+    let earlier = status
+        .volumes
+        .iter()
+        .filter_map(|volume| match readable(volume) {
+            ReadableFiles::UpTo(time_ms) => Some(time_ms),
+            ReadableFiles::All | ReadableFiles::Doubtful => None,
+        });
+    let date = earlier.min().map_or_else(|| copy.date(), format_utc);
+    let text = format!(
+        "The main home does not answer, but your files are here, as they were stored up to {date}. Nothing new is \
+         stored here until it returns, or until you take over."
+    );
+    (StatusVerdict::Warning, text)
 }
 
 fn disks_in_use(status: &Status) -> impl Iterator<Item = &BackendStatus> {
@@ -241,7 +266,7 @@ mod tests {
             last_stored_backup_ms: 0,
             full_in_s: None,
         };
-        let page = crate::page::overview(&status, &[]);
+        let page = crate::page::overview(&status, None, &[]);
         assert!(page.contains("Not all. Recent changes in docs"), "{page}");
         assert!(page.contains("a tail is on an absent disk"), "{page}");
     }

@@ -3,6 +3,7 @@
 use crate::answers;
 use crate::history::{ChartSample, DAY_MS, SAMPLE_INTERVAL};
 use maud::{DOCTYPE, Markup, html};
+use qsfs_admin::internal::HomeCopy;
 use qsfs_admin::internal::{mirror_details, mirror_state};
 use qsfs_admin::status_text::{self, shared};
 use qsfs_admin::units;
@@ -44,10 +45,14 @@ pub(crate) fn notice(text: &str) -> String {
     document("QSFS", &html! { p.card { (message(text)) } })
 }
 
-pub(crate) fn overview(status: &Status, samples: &[ChartSample]) -> String {
+pub(crate) fn overview(
+    status: &Status,
+    copy: Option<&HomeCopy>,
+    samples: &[ChartSample],
+) -> String {
     let number = |count: u64| count.to_string();
     let body = html! {
-        (questions(status))
+        (questions(status, copy))
         (problems(status))
         h2 { "Disks" }
         .grid { (storage(status)) }
@@ -70,8 +75,11 @@ pub(crate) fn overview(status: &Status, samples: &[ChartSample]) -> String {
     document(&format!("QSFS: {}", status.verdict.as_str()), &body)
 }
 
-fn questions(status: &Status) -> Markup {
-    let (alarm, safety) = answers::safety(status);
+fn questions(status: &Status, copy: Option<&HomeCopy>) -> Markup {
+    let (alarm, safety) = match copy {
+        Some(copy) => answers::safety_without_main(status, copy),
+        None => answers::safety(status),
+    };
     let paragraphs = |texts: Vec<String>| html! { @for text in texts { p { (message(&text)) } } };
     let survives = status
         .volumes

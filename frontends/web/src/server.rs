@@ -12,6 +12,7 @@ use hyper::header::{self, HeaderValue};
 use hyper::http::request::Parts;
 use hyper::{Response, StatusCode};
 use qsfs_admin::ClusterConnection;
+use qsfs_admin::internal::HomeCopy;
 use qsfs_metad_storage::internal::datadir::{DataDir, NodeFile};
 use qsfs_proto::api::{MetadError, Role};
 use qsfs_proto::ca::CertificateAuthority;
@@ -128,7 +129,11 @@ fn acceptor(
 }
 
 impl WebSite {
-    async fn status(&self, who: (Role, &str), name: &str) -> anyhow::Result<Status> {
+    async fn status(
+        &self,
+        who: (Role, &str),
+        name: &str,
+    ) -> anyhow::Result<(Status, Option<HomeCopy>)> {
         let request = KeyRequest::with(self.authority.facts().signatures)?;
         let certificate =
             self.authority
@@ -140,7 +145,8 @@ impl WebSite {
         ]
         .concat();
         let connection = ClusterConnection::without_file(Context::new(endpoints, identity, None))?;
-        Ok(qsfs_admin::status::fetch(&connection).await?.status)
+        let (answer, copy) = qsfs_admin::status::fetch_with_copy(&connection).await?;
+        Ok((answer.status, copy))
     }
 
     async fn record_history(self: Arc<Self>) {
@@ -153,7 +159,8 @@ impl WebSite {
                 let status = self
                     .status((Role::Client, "*"), METAD_CLIENT_NAME)
                     .await
-                    .ok();
+                    .ok()
+                    .map(|(status, _)| status);
                 // Without a leader, the numbers are not known.
                 let status = status.filter(|status| status.quorum.leader().is_some());
                 numbers = status.as_ref().map(ChartSample::of);
@@ -247,10 +254,10 @@ impl WebSite {
             );
         };
         match self.status((peer.role, &peer.subject), &name).await {
-            Ok(status) => http::response(
+            Ok((status, copy)) => http::response(
                 StatusCode::OK,
                 HTML,
-                page::overview(&status, &self.history.until(&status)),
+                page::overview(&status, copy.as_ref(), &self.history.until(&status)),
             ),
             Err(error) if matches!(error.downcast_ref(), Some(MetadError::Denied(_))) => {
                 notice(StatusCode::FORBIDDEN, &qsfs_admin::message(&error))

@@ -4,7 +4,9 @@
 //! - `join`: turns a join token and a signing request into a certificate, for every role
 //! - `preview`: answers a machine that is about to join
 //! - `copies`: what the leader owes to the node of a second home, which does not vote
-//! - `takeovers`: lets a node detect that the other home has taken the cluster over
+//! - `takeovers`: lets a node detect a second cluster, and stand down if that one has won
+//! - `winner`: decides which of two clusters has won
+//! - `readmission`: decides whether a node may join again without a token from the owner
 //! - `names`: the names under which clients and metadata nodes are listed and fenced
 //! - `removal`: lets a node detect that it was removed
 //! - [`rejoin`]: replaces a node whose log or state is damaged by a new member in the same directory
@@ -14,6 +16,8 @@ pub(crate) mod join;
 pub mod members;
 pub(crate) mod names;
 pub(crate) mod preview;
+pub(crate) mod readmission;
 pub mod rejoin;
 pub(crate) mod removal;
 pub(crate) mod takeovers;
+pub(crate) mod winner;

@@ -15,7 +15,7 @@ mod retention;
 pub mod watch;
 
 use super::consensus::Consensus;
-use super::membership::{join, members, preview};
+use super::membership::{join, members, preview, readmission};
 use super::peers::network::Network;
 use super::peers::staleness::Staleness;
 use super::planning::agents;
@@ -146,6 +146,26 @@ impl Service {
         })
     }
 
+    /// Refuses a metadata node that tries to join again by itself, and must not. Any other caller passes.
+    fn check_readmission(&self, caller: &PeerIdentity) -> Result<(), CallError> {
+        let id = caller
+            .subject
+            .strip_prefix("metad-")
+            .and_then(|id| id.parse().ok());
+        let Some(id) = id.filter(|_| caller.is_local_admin()).map(MetadId) else {
+            return Ok(());
+        };
+        let (node, rows, main) =
+            self.read(|state| Ok((state.member(id)?, state.members()?, state.main_location()?)))?;
+        let Some(node) = node else { return Ok(()) };
+        let members = members::list(self.consensus.raft(), &self.network, &rows);
+        // Only the node knows whether it has removed its own id.
+        match readmission::check(&node, true, &members, main.as_ref()) {
+            Ok(_) => Ok(()),
+            Err(refusal) => Err(MetadError::Denied(refusal.message(&node)).into()),
+        }
+    }
+
     fn require_volume(&self, id: VolumeId) -> Result<Volume, CallError> {
         self.read(|state| state.volume(id))?
             .ok_or_else(|| MetadError::NoSuchVolume(id.to_string()).into())
@@ -205,6 +225,9 @@ impl MetadService for Service {
         id: RequestId,
         mutation: Mutation,
     ) -> Result<Applied, CallError> {
+        if matches!(mutation, Mutation::CreateToken { .. }) {
+            self.check_readmission(caller)?;
+        }
         let mutation = self.check_key_proof((caller, name), mutation).await?;
         let span = mutations::span(&mutation);
         let _timer = qsfs_metrics::requests("metad", mutations::operation(&mutation)).start_timer();
@@ -504,6 +527,7 @@ impl MetadService for Service {
             Ok(Homes {
                 main: state.main_location()?,
                 is_copy: state.copies()?.iter().any(|copy| copy.id == own),
+                changed_ms: state.log_time_ms()?,
             })
         })
     }
@@ -530,6 +554,7 @@ impl MetadService for Service {
 
     async fn remove_member(&self, caller: &PeerIdentity, member: MetadId) -> Result<(), CallError> {
         self.require_local_admin(caller, "remove a metadata node")?;
+        self.check_readmission(caller)?;
         members::remove(&self.consensus, &self.network, member).await
     }
 

@@ -17,13 +17,14 @@ mod record_scan;
 mod recovery;
 mod retention;
 mod safe_state;
+mod second_home;
 pub(super) mod shared_mounts;
 mod stranded;
 mod tails;
 pub mod unreachable;
 
 use super::consensus::Consensus;
-use super::membership::members;
+use super::membership::{copies, members};
 use super::peers::network::Network;
 use super::peers::node_info::NodeInfo;
 use super::planning::leader_memory::{LeaderMemory, LeaderTerm, WriterReport};
@@ -58,7 +59,7 @@ use qsfs_proto::status::{
     BackendState, BackendStatus, Finding, LossBudget, QuorumStatus, ResilverStatus, RotStatus,
     SCHEMA_VERSION, Status, StatusVerdict, VolumeStatus,
 };
-use qsfs_zstor::id::BackendId;
+use qsfs_zstor::id::{BackendId, MetadId};
 use qsfs_zstor::placement::RequiredSurvival;
 pub(super) use record_scan::RecordScans;
 use shared_mounts::SharedMounts;
@@ -77,13 +78,17 @@ struct LeaderView {
     writers: BTreeMap<qsfs_zstor::id::VolumeId, WriterReport>,
     /// The name of the certificate with which each mount has last reported, by its `host:pid`.
     mount_certificates: BTreeMap<String, String>,
+    /// Whether a mount writes while its location is the main home, by its `host:pid`. Older mounts are missing.
+    home_writers: BTreeMap<String, bool>,
+    /// The copies at a second home that lack a change.
+    copies_behind: Vec<MetadId>,
     health: BTreeMap<qsfs_zstor::id::VolumeId, VolumeHealth>,
     safe_states: safe_state::SafeStates,
     resilver: ResilverStatus,
     bad_shards: u64,
     unreached: Vec<UnreachableAgent>,
     clock_faults: ClockFaults,
-    /// The findings about the clocks of agents and about kits, which need more of the leader's memory than this copy.
+    /// The findings about clocks, kits and other clusters, which need more of the leader's memory than this copy.
     findings: Vec<Finding>,
     leader_since_ms: Option<u64>,
     /// Whether some records have not been assessed yet.
@@ -123,6 +128,7 @@ pub(super) async fn gather(
     network: &Network,
     (scans, usage, certificates): (&RecordScans, &UsageHistory, &Certificates),
 ) -> Result<Status, KvError> {
+    let copies_behind = copies::behind(consensus, network).await;
     let now_ms = consensus.now_ms();
     let wall_ms = consensus.machine().environment().clock.now_ms();
     // Clocks are compared with that of the majority, because the leader's own clock may be the wrong one.
@@ -140,6 +146,8 @@ pub(super) async fn gather(
         Some(view) => view?,
         None => follower_view(consensus, scans).await,
     };
+    view.copies_behind = copies_behind;
+    memory.with_term(|term| view.findings.extend_from_slice(&term.other_clusters));
     let mut state = consensus
         .machine()
         .read(|state| state_view(state, now_ms))?;
@@ -281,6 +289,15 @@ fn leader_view(
             .filter(|process| process.role == "mount")
             .map(|mount| (format!("{}:{}", mount.host, mount.pid), mount.name.clone()))
             .collect(),
+        home_writers: (term.processes.values())
+            .filter_map(|mount| {
+                Some((
+                    format!("{}:{}", mount.host, mount.pid),
+                    mount.writes_at_main_home?,
+                ))
+            })
+            .collect(),
+        copies_behind: Vec::new(),
         stored_backup: term
             .stored_backup
             .dated_by(wall_ms.saturating_sub_signed(ahead_ms)),
@@ -329,6 +346,8 @@ async fn follower_view(consensus: &Consensus, scans: &RecordScans) -> LeaderView
         facts: BTreeMap::new(),
         writers: BTreeMap::new(),
         mount_certificates: BTreeMap::new(),
+        home_writers: BTreeMap::new(),
+        copies_behind: Vec::new(),
         stored_backup: StoredBackupState::default(),
         followers: Vec::new(),
         shared_mounts: SharedMounts::default(),
@@ -379,7 +398,7 @@ fn assemble(
     quorum: QuorumStatus,
 ) -> Status {
     let domains = FailureDomains::new(&state.backends, &view.facts, members, nodes);
-    let layout = Layout::new(members, nodes, &state.copies, &state.backends);
+    let layout = Layout::new(members, nodes, &state.copies, &state.backends, view);
     let mut volumes: Vec<_> = state
         .volumes
         .iter()
@@ -428,6 +447,7 @@ fn assemble(
     };
     let mut found = findings::find(&inputs);
     layout.accept_two_homes(&mut found);
+    found.extend(second_home::find_behind(members, &view.copies_behind));
     domains.find(&mut found);
     found.extend(view.findings.iter().cloned());
     clocks::explain_silence(&view.clock_faults, members, &state.backends, &mut found);

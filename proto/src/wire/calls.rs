@@ -39,7 +39,11 @@ wire_struct!(JoinPreview {
     problems,
     metad_names
 });
-wire_struct!(Homes { main, is_copy });
+wire_struct!(Homes {
+    main,
+    is_copy,
+    changed_ms
+});
 wire_struct!(RebuildJob { record, shard, to } check check_job);
 
 fn check_job(job: &RebuildJob) -> Result<(), WireError> {

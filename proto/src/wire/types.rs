@@ -393,6 +393,7 @@ wire_struct!(ProcessReport {
     notify_since_ms,
     kernel,
     lacks_bbr,
+    writes_at_main_home,
     role,
     name,
     host,

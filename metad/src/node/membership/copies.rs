@@ -58,9 +58,28 @@ pub(crate) async fn wait_until_copied(consensus: &Consensus, network: &Network) 
 /// Whether all copies have stored every entry that this node has applied.
 pub(crate) fn have_all_applied_entries(consensus: &Consensus) -> bool {
     let applied = *consensus.machine().applied_index().borrow();
-    let replication = consensus.raft().data_metrics().borrow().replication.clone();
-    ids(consensus).iter().all(|id| {
-        let matched = replication.as_ref().and_then(|all| *all.get(&id.0)?);
-        matched.is_some_and(|matched| matched.index >= applied)
-    })
+    lacking(consensus, applied).is_some_and(|copies| copies.is_empty())
+}
+
+/// Returns the copies that lack a change from before this call. It first waits for changes that are on their way.
+pub(crate) async fn behind(consensus: &Consensus, network: &Network) -> Vec<MetadId> {
+    let wanted = *consensus.machine().applied_index().borrow();
+    wait_until_copied(consensus, network).await;
+    lacking(consensus, wanted).unwrap_or_default()
+}
+
+/// Returns the copies that lack the entry with this index. Only the leader knows that.
+fn lacking(consensus: &Consensus, wanted: u64) -> Option<Vec<MetadId>> {
+    let progress = consensus
+        .raft()
+        .data_metrics()
+        .borrow()
+        .replication
+        .clone()?;
+    let mut copies = ids(consensus);
+    copies.retain(|id| {
+        let matched = progress.get(&id.0).copied().flatten();
+        matched.is_none_or(|matched| matched.index < wanted)
+    });
+    Some(copies)
 }

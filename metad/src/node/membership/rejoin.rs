@@ -10,7 +10,11 @@
 //! crash). It asks the cluster, which must have a majority without it, to remove the old id, joins under a new one and
 //! copies everything from its peers. If a majority is damaged, nobody can grant that: the nodes wait, log the reason
 //! and answer no requests.
+//!
+//! A node that has lost to a takeover returns in the same way, if `readmission` allows it.
 
+use super::{readmission, takeovers};
+use crate::disaster_recovery::member_row;
 use crate::node::NodeError;
 use crate::node::datadir::{DataDir, NodeFile};
 use qsfs_proto::api::{MetadError, Mutation, Role};
@@ -34,6 +38,9 @@ const REQUEST: Duration = Duration::from_secs(12);
 
 /// Lifetime of the join token that the node creates for itself.
 const TOKEN_TTL_MS: u64 = 10 * 60_000;
+
+/// The mark of a node that was entitled to join again, and may have removed its own id since.
+const REJOINING: &str = "joining again under a new id";
 
 /// Whether the error means that durable data is damaged, so that the node can only be restored from its peers.
 pub fn is_damage(error: &NodeError) -> bool {
@@ -62,10 +69,11 @@ pub(crate) async fn rejoin(
         metad = %node.id, name = %node.name, ?peers,
         "this metad does not vote or answer requests until its peers accept it under a new id"
     );
+    let has_lost = takeovers::has_stood_down(dir.path());
     let mut pauses = RETRY_PAUSES;
     loop {
         let tried = tokio::select! {
-            tried = try_rejoin(node, authority, &peers) => tried,
+            tried = try_rejoin(dir, node, authority, &peers, has_lost) => tried,
             () = shutdown.cancelled() => return Err(NodeError::Stopped),
         };
         match tried {
@@ -78,6 +86,7 @@ pub(crate) async fn rejoin(
                 );
                 return Ok((renewed, identity));
             }
+            Err(refusal @ NodeError::Option(_)) => return Err(refusal),
             Err(error) => {
                 tracing::error!(metad = %node.id, %error, "the peers have not accepted this metad yet; retrying");
             }
@@ -89,11 +98,18 @@ pub(crate) async fn rejoin(
     }
 }
 
+/// Fails with [`NodeError::Option`] if the node must stay out of the cluster.
 async fn try_rejoin(
+    dir: &DataDir,
     node: &NodeFile,
     authority: &CertificateAuthority,
     peers: &[String],
+    has_lost: bool,
 ) -> Result<(MetadId, Identity), NodeError> {
+    let peers = match has_lost {
+        true => takeovers::winners(node, authority, peers).await,
+        false => peers.to_vec(),
+    };
     // Every metad has the key of the certificate authority, so it may issue an admin certificate to itself.
     let admin = authority.issue_for(Role::Admin, &format!("metad-{}", node.id), IN_MEMORY_LIFE)?;
     let timing = Timing {
@@ -102,15 +118,27 @@ async fn try_rejoin(
         ..Timing::default()
     };
     let own = ClientId::from_bytes(os_random());
-    let client = MetadClient::with_timing(peers.to_vec(), &admin, own, timing)?;
-    // Remove the old id, and any id granted to an earlier attempt whose answer was lost. Names are unique, so every
-    // member with this name is this node.
-    for member in client.members().await? {
-        if member.name == node.name || member.address == node.advertise {
-            client.remove_member(member.id).await?;
-        }
+    let client = MetadClient::with_timing(peers.clone(), &admin, own, timing)?;
+    let members = client.members().await?;
+    if has_lost && members.iter().any(|member| member.id == node.id) {
+        return Err(
+            MetadError::Unreachable("only the cluster that has lost answers".into()).into(),
+        );
     }
-    let token = own_token(authority, peers)?;
+    let main = client.homes().await?.main;
+    let row = member_row(node, node.id);
+    let replaced = readmission::check(
+        &row,
+        dir.is_renewing_for(REJOINING),
+        &members,
+        main.as_ref(),
+    )
+    .map_err(|refusal| NodeError::Option(refusal.message(&row)))?;
+    dir.begin_renewal(REJOINING)?;
+    for id in replaced {
+        client.remove_member(id).await?;
+    }
+    let token = own_token(authority, &peers)?;
     let create = Mutation::CreateToken {
         hash: token.secret_hash(),
         role: Role::Metad,

@@ -1,26 +1,33 @@
-//! Lets a node of a cluster with two homes detect that the other home has taken the cluster over.
+//! Lets a node detect that there is a second cluster, as after a takeover behind a broken link.
 //!
-//! A takeover starts the cluster again from the copy at the second home. The former main home knows nothing of that,
-//! and its single voter would lead a second cluster. So a node asks its peers when it starts, and whenever it has no
-//! contact with them. The newer start wins: the node marks its log and state as given up, and joins again as it does
-//! after damage ([`super::rejoin`]).
+//! The nodes that a takeover leaves behind know nothing of it. So a node asks its peers whenever it has no contact with
+//! them, and the leader also asks the former members. [`super::winner`] judges the answers. A node that has lost marks
+//! its log and state as given up, and tries to join again ([`super::rejoin`]).
 
-use super::copies;
+use super::members::HEALTHY_WITHIN;
+use super::winner::{RecoveryOrigin, Sighting, Standing};
 use crate::node::consensus::Consensus;
 use crate::node::datadir::{DataDir, NodeFile};
 use crate::node::elections::election::LeaderContact;
-use crate::node::peers::network::Network;
+use crate::node::planning::leader_memory::LeaderMemory;
 use crate::node::{Core, NodeError};
 use crate::state::kv::KvError;
+use futures::StreamExt as _;
+use futures::future::join_all;
+use futures::stream::FuturesUnordered;
 use qsfs_proto::api::Role;
+use qsfs_proto::backoff::Backoff;
 use qsfs_proto::ca::CertificateAuthority;
 use qsfs_proto::client::{MetadClient, Timing};
 use qsfs_proto::internal::IN_MEMORY_LIFE;
+use qsfs_proto::status::Finding;
 use qsfs_proto::ticks::next_tick;
-use qsfs_zstor::id::ClientId;
+use qsfs_zstor::id::{ClientId, MetadId};
 use qsfs_zstor::random::os_random;
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::Duration;
+use tokio::time::Instant;
 
 /// The reason with which a node marks its directory after a takeover.
 const SUPERSEDED: &str = "another home has taken the cluster over";
@@ -29,6 +36,12 @@ const SUPERSEDED: &str = "another home has taken the cluster over";
 const ASK_DEADLINE: Duration = Duration::from_secs(5);
 /// Pause between two questions.
 const ASK_PAUSE: Duration = Duration::from_secs(2);
+/// How long former members have to answer. The start after a takeover waits this long for the home that is off.
+const ASK_FORMER_DEADLINE: Duration = Duration::from_secs(2);
+/// Pauses between the questions to former members, most of which never answer again.
+const ASK_FORMER_PAUSES: Backoff = Backoff::new(ASK_PAUSE, Duration::from_secs(30));
+/// Only so many of the latest former members are asked.
+const FORMER_MAX: usize = 8;
 /// A node that does not lead asks when it has not heard its leader for this long.
 const LEADER_SILENCE: Duration = Duration::from_secs(5);
 
@@ -37,7 +50,7 @@ pub fn has_stood_down(data: &Path) -> bool {
     DataDir::has_mark(data, SUPERSEDED)
 }
 
-/// Looks for a newer start of the cluster at the peers of a node.
+/// Looks for another start of the cluster at the present and former peers of a node.
 pub(crate) struct TakeoverWatch<'a> {
     pub(crate) core: &'a Core,
     pub(crate) dir: &'a DataDir,
@@ -51,69 +64,196 @@ impl TakeoverWatch<'_> {
         let membership = self.core.raft.metrics().borrow().membership_config.clone();
         let votes = membership.voter_ids().any(|id| id == self.node.id.0);
         // The membership is known at once, while the state may still be replayed from the log.
-        match votes && membership.membership().learner_ids().next().is_some() {
-            true => self.check().await,
-            false => Ok(()),
+        if votes && membership.membership().learner_ids().next().is_some() {
+            self.check(&self.peers(), ASK_DEADLINE).await?;
+        } else if self.origin().is_some() {
+            self.check(&self.former_peers(), ASK_FORMER_DEADLINE)
+                .await?;
         }
+        Ok(())
     }
 
-    /// Returns the error with which the node must end after a takeover.
+    /// Returns the error with which the node must end after a takeover. Until then, it reports other clusters.
     pub(crate) async fn until_taken_over(
         &self,
         consensus: &Consensus,
+        memory: &LeaderMemory,
         leader_contact: &LeaderContact,
     ) -> NodeError {
+        let mut pauses = ASK_FORMER_PAUSES;
+        let mut former_due = Instant::now();
         loop {
             next_tick(ASK_PAUSE).await;
-            if is_cut_off(consensus, &self.core.network, leader_contact)
-                && let Err(error) = self.check().await
-            {
-                return error;
+            let mut addresses = match consensus.leads() {
+                true => self.silent_peers(),
+                false if leader_contact.silence() > LEADER_SILENCE => self.peers(),
+                false => continue,
+            };
+            if consensus.leads() && Instant::now() >= former_due {
+                addresses.extend(self.former_peers());
+                former_due = Instant::now() + pauses.next_pause();
+            } else if addresses.is_empty() {
+                continue;
             }
+            let found = match self.check(&addresses, ASK_DEADLINE).await {
+                Ok(found) => found,
+                Err(error) => return error,
+            };
+            // Each round replaces the findings, so the next one must ask the same nodes.
+            if !found.is_empty() {
+                former_due = Instant::now();
+            }
+            memory.with_term(|term| term.other_clusters = found);
         }
     }
 
-    async fn check(&self) -> Result<(), NodeError> {
-        let peers_s = self.newest_start_of_peers_s().await;
-        let own = self
-            .core
-            .machine
-            .read(|state| Ok::<_, KvError>((state.copies()?, state.restarted_at_s()?)));
-        // With three homes, a single node that was recovered has no say over the majority.
-        if !own.is_ok_and(|(copies, own_s)| !copies.is_empty() && peers_s > Some(own_s)) {
-            return Ok(());
+    /// Asks these nodes. Fails if this node must end, and otherwise returns a finding for each node of another cluster.
+    async fn check(
+        &self,
+        addresses: &[String],
+        deadline: Duration,
+    ) -> Result<Vec<Finding>, NodeError> {
+        let asked = addresses.iter().map(|address| self.ask(address, deadline));
+        let mut asked: FuturesUnordered<_> = asked.collect();
+        let origin = self.origin();
+        let name = &self.node.name;
+        let mut found = Vec::new();
+        while let Some(answer) = asked.next().await {
+            let Some((sighting, own_s)) = answer.zip(self.own_start_s()) else {
+                continue;
+            };
+            match sighting.judge(own_s, origin, &self.peers()) {
+                Standing::Unchallenged => {}
+                Standing::Won => found.push(sighting.finding()),
+                Standing::Lost => {
+                    tracing::warn!(winner = %sighting.address, "{SUPERSEDED}; this metad stands down");
+                    self.dir.begin_renewal(SUPERSEDED)?;
+                    return Err(NodeError::Removed { name: name.clone() });
+                }
+                Standing::Removed => {
+                    return Err(NodeError::Option(format!(
+                        "metad {name} has taken the cluster over, but the cluster at {} still works and has removed \
+                         it. It does not run while that cluster answers; see \"Who wins\" in the manual",
+                        sighting.address
+                    )));
+                }
+            }
         }
-        tracing::warn!("{SUPERSEDED}; this metad stands down, and joins again");
-        self.dir.begin_renewal(SUPERSEDED)?;
-        Err(NodeError::Removed {
-            name: self.node.name.clone(),
+        Ok(found)
+    }
+
+    async fn ask(&self, address: &str, deadline: Duration) -> Option<Sighting> {
+        let client = greet(self.node, &self.authority, address, deadline).await?;
+        let start_s = client.began_anew();
+        let mut members = None;
+        if Some(start_s) != self.own_start_s() {
+            // A node that has just joined knows no start yet, and passes the question on to the leader of this cluster.
+            members = client
+                .members()
+                .await
+                .ok()
+                .filter(|_| client.began_anew() == start_s);
+        }
+        Some(Sighting {
+            address: address.to_owned(),
+            start_s,
+            members: members.map(|all| all.iter().map(|member| member.id).collect()),
         })
     }
 
-    /// Returns when the cluster of a peer last started again, in seconds since the epoch, if a peer answers.
-    async fn newest_start_of_peers_s(&self) -> Option<u64> {
-        let subject = format!("metad-{}", self.node.id);
-        let admin = self
-            .authority
-            .issue_for(Role::Admin, &subject, IN_MEMORY_LIFE)
-            .ok()?;
-        let timing = Timing {
-            read: ASK_DEADLINE,
-            backoff: ASK_PAUSE / 4,
-            backoff_max: ASK_PAUSE,
-            ..Timing::default()
-        };
-        let own = ClientId::from_bytes(os_random());
-        let client = MetadClient::with_timing(self.dir.peers().ok()?, &admin, own, timing).ok()?;
-        client.stale().homes().await.ok()?;
-        Some(client.began_anew())
+    /// It is `None` while a node that has just joined has no state. A read error stops the node elsewhere.
+    fn own_start_s(&self) -> Option<u64> {
+        let known = self
+            .core
+            .machine
+            .read(|state| Ok::<_, KvError>(state.cluster()?.and(Some(state.restarted_at_s()?))));
+        known.ok().flatten()
+    }
+
+    fn origin(&self) -> Option<RecoveryOrigin> {
+        let origin = RecoveryOrigin::load(self.dir.path())?;
+        if self.peers().is_empty() {
+            return Some(origin);
+        }
+        RecoveryOrigin::forget(self.dir.path());
+        None
+    }
+
+    fn peers(&self) -> Vec<String> {
+        self.peers_that(|_| true)
+    }
+
+    fn silent_peers(&self) -> Vec<String> {
+        self.peers_that(|id| !self.core.network.is_responsive(id, HEALTHY_WITHIN))
+    }
+
+    fn peers_that(&self, is_wanted: impl Fn(MetadId) -> bool) -> Vec<String> {
+        let membership = self.core.raft.metrics().borrow().membership_config.clone();
+        let peers = membership
+            .nodes()
+            .filter(|(id, _)| **id != self.node.id.0 && is_wanted(MetadId(**id)));
+        peers.map(|(_, node)| node.addr.clone()).collect()
+    }
+
+    /// The addresses of former members at which no present member is.
+    fn former_peers(&self) -> Vec<String> {
+        let mut seen = BTreeSet::from_iter(self.peers());
+        seen.insert(self.node.advertise.clone());
+        let removed = self.core.machine.read(|state| state.removed_members());
+        let addresses = removed
+            .unwrap_or_default()
+            .into_iter()
+            .rev()
+            .map(|row| row.address);
+        addresses
+            .filter(|address| seen.insert(address.clone()))
+            .take(FORMER_MAX)
+            .collect()
     }
 }
 
-/// Whether the cluster has two homes, and this node has no contact with the other one.
-fn is_cut_off(consensus: &Consensus, network: &Network, leader_contact: &LeaderContact) -> bool {
-    match consensus.leads() {
-        true => copies::is_any_silent(consensus, network),
-        false => leader_contact.silence() > LEADER_SILENCE && !copies::ids(consensus).is_empty(),
-    }
+/// Returns the peers with the latest start, or all if none answers. The others may still form the losing cluster.
+pub(super) async fn winners(
+    node: &NodeFile,
+    authority: &CertificateAuthority,
+    peers: &[String],
+) -> Vec<String> {
+    let clients = join_all(
+        peers
+            .iter()
+            .map(|peer| greet(node, authority, peer, ASK_DEADLINE)),
+    )
+    .await;
+    let starts = clients
+        .iter()
+        .map(|client| client.as_ref().map(MetadClient::began_anew));
+    let latest = starts.clone().max().flatten();
+    let winners = peers
+        .iter()
+        .zip(starts)
+        .filter(|(_, start)| *start == latest);
+    winners.map(|(peer, _)| peer.clone()).collect()
+}
+
+/// Returns a client that knows the start of the node at this address, if that node answers.
+async fn greet(
+    node: &NodeFile,
+    authority: &CertificateAuthority,
+    address: &str,
+    deadline: Duration,
+) -> Option<MetadClient> {
+    let subject = format!("metad-{}", node.id);
+    let admin = authority
+        .issue_for(Role::Admin, &subject, IN_MEMORY_LIFE)
+        .ok()?;
+    let timing = Timing {
+        read: deadline,
+        backoff: ASK_PAUSE / 4,
+        backoff_max: ASK_PAUSE,
+        ..Timing::default()
+    };
+    let own = ClientId::from_bytes(os_random());
+    let client = MetadClient::with_timing(vec![address.to_owned()], &admin, own, timing).ok()?;
+    client.stale().homes().await.ok()?;
+    Some(client)
 }

@@ -63,6 +63,8 @@ pub struct LeaderTerm {
     pub(crate) stored_backup: crate::stored_backup::writer::StoredBackupState,
     pub(crate) kit_gaps: crate::node::status::KitGapAges,
     pub(crate) clock_faults: crate::node::status::ClockFaults,
+    /// A finding for each node that belongs to a second cluster.
+    pub(crate) other_clusters: Vec<qsfs_proto::status::Finding>,
     pub(crate) repairs: RepairProgress,
     pub(crate) rebalancer: Rebalancer,
     serial: u64,

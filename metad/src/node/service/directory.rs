@@ -276,6 +276,10 @@ impl Directory for Service {
             follower: report
                 .follower
                 .and_then(|follower| permitted_follower(caller, follower)),
+            writes_at_main_home: caller
+                .is_read_only()
+                .then_some(false)
+                .or(report.writes_at_main_home),
             ..report
         };
         self.check_shared_report(caller, &mut report)?;

@@ -1,11 +1,13 @@
 //! Says in plain words what the layout of the cluster gives a volume: which loss its files survive, what keeps working
 //! then, and whether the backends allow a better policy.
 
+use super::LeaderView;
+use super::second_home::{MountAbility, SecondHome};
 use crate::node::peers::node_info::NodeInfo;
 use crate::placement;
 use crate::state::backends::BackendLoad;
 use crate::state::command::MemberRow;
-use qsfs_proto::api::{Backend, Intent, Member, Verdict, Volume};
+use qsfs_proto::api::{Backend, FollowerReport, Intent, Member, Verdict, Volume};
 use qsfs_proto::status::{Finding, FindingKind, LossBudget, VolumeStatus};
 use qsfs_zstor::placement::{Candidate, RequiredSurvival, room, roomiest_policy};
 use qsfs_zstor::policy::Policy;
@@ -23,6 +25,7 @@ pub(super) struct Layout<'a> {
     copies: &'a [MemberRow],
     /// The backends that take shards, each with its whole capacity as free space.
     backends: Vec<Candidate>,
+    view: &'a LeaderView,
 }
 
 pub(super) fn any(count: u32, kind: &str) -> String {
@@ -42,6 +45,7 @@ impl<'a> Layout<'a> {
         nodes: &'a [Option<NodeInfo>],
         copies: &'a [MemberRow],
         backends: &[(Backend, BackendLoad)],
+        view: &'a LeaderView,
     ) -> Self {
         let serves = |backend: &&Backend| {
             backend.intent == Intent::Serve && backend.verdict != Verdict::Lost
@@ -51,14 +55,26 @@ impl<'a> Layout<'a> {
             members,
             nodes,
             copies,
+            view,
             backends: backends
                 .map(|backend| placement::candidate(backend, backend.capacity_bytes))
                 .collect(),
         }
     }
 
-    /// Whether a mount of the volume runs on the machine of this member, which shows that the machine has the key.
-    fn is_mounted_at(&self, member: &MemberRow, volume: &VolumeStatus) -> bool {
+    fn ability(&self, follower: &FollowerReport) -> MountAbility {
+        match (
+            follower.standby,
+            self.view.home_writers.get(&follower.holder),
+        ) {
+            (true, _) | (_, Some(true)) => MountAbility::Writes,
+            (_, Some(false)) => MountAbility::Reads,
+            (_, None) => MountAbility::Unknown,
+        }
+    }
+
+    /// Looks at the mounts of the volume on the machine of this member. A mount shows that the machine has the key.
+    fn second_home(&self, member: &MemberRow, volume: &VolumeStatus) -> SecondHome {
         let mut reports = self.members.iter().zip(self.nodes);
         let node =
             reports.find_map(|(one, node)| node.as_ref().filter(|_| one.name == member.name));
@@ -74,10 +90,20 @@ impl<'a> Layout<'a> {
             .flatten()
             .filter(|node| node.process.host == host);
         let is_unique = namesakes.count() <= 1;
-        (followers.map(|follower| &follower.holder))
-            .chain(volume.writer.iter().filter(|_| is_unique))
-            .filter_map(|holder| holder.rsplit_once(':'))
-            .any(|(mounted_at, _)| mounted_at == host)
+        let is_there = |holder: &str| holder.rsplit_once(':').is_some_and(|(at, _)| at == host);
+        let has_writer = is_unique && volume.writer.as_deref().is_some_and(is_there);
+        let (there, elsewhere): (Vec<_>, Vec<_>) = followers.partition(|one| is_there(&one.holder));
+        let abilities = there.iter().map(|one| self.ability(one));
+        SecondHome {
+            mount: abilities
+                .chain(has_writer.then_some(MountAbility::Writes))
+                .max(),
+            has_only_writer: has_writer
+                && !elsewhere
+                    .iter()
+                    .any(|one| self.ability(one) == MountAbility::Writes),
+            is_behind: self.view.copies_behind.contains(&member.id),
+        }
     }
 
     /// Describes `files`, the losses that the stored files survive, and `usable`, those after which the volume can
@@ -129,20 +155,17 @@ impl<'a> Layout<'a> {
             _ => usable.locations > 0,
         };
         let then = match (self.copies.first(), &voters[..]) {
-            (Some(copy), [main, ..]) if files.locations > 0 => {
-                let (main, other) = (&main.location, &copy.location);
-                let without_main = match self.is_mounted_at(copy, volume) {
-                    true => format!("{other} can read, and can write after `qsfs takeover --apply` there"),
-                    false => format!(
-                        "only a machine with the recovery kit can read, and no mount at {other} follows the volume now"
-                    ),
-                };
-                format!("Without {other}, everything keeps working. Without {main}, {without_main}.")
-            }
+            (Some(copy), [main, ..]) if files.locations > 0 => self
+                .second_home(copy, volume)
+                .describe(main.location.as_str(), copy.location.as_str()),
             _ if stays_usable && needs_takeover && files.locations > 0 => {
-                "Reading and writing go on after such a loss. Without the main home, another one writes after \
-                 `qsfs takeover --apply` there."
-                    .to_owned()
+                let next_writer = match volume.followers.iter().map(|one| self.ability(one)).max() {
+                    Some(MountAbility::Writes) => {
+                        "Without the main home, another one writes after `qsfs takeover --apply` there"
+                    }
+                    _ => "If the writer is lost, no other mount is known that could take its place",
+                };
+                format!("Reading and writing go on after such a loss. {next_writer}.")
             }
             _ if stays_usable => "Reading and writing go on after such a loss.".to_owned(),
             (_, [only]) => format!("The volume works only while {} runs.", only.name),

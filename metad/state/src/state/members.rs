@@ -173,6 +173,14 @@ impl<K: Kv> State<K> {
             && !self.members()?.iter().any(is_it))
     }
 
+    /// The nodes that were removed, by an admin or by a restart of the cluster, by id.
+    #[doc(hidden)]
+    pub fn removed_members(&self) -> Result<Vec<MemberRow>, KvError> {
+        let mut rows: Vec<MemberRow> = self.rows(&Key::of(Table::Member).done())?;
+        rows.retain(|member| member.removed);
+        Ok(rows)
+    }
+
     /// The members that were not removed, by id.
     pub fn members(&self) -> Result<Vec<MemberRow>, KvError> {
         let mut rows: Vec<MemberRow> = self.rows(&Key::of(Table::Member).done())?;

@@ -9,4 +9,6 @@ pub struct Homes {
     pub main: Option<LocationName>,
     /// Whether the answering node only keeps a copy, because the nodes of the main location alone vote.
     pub is_copy: bool,
+    /// The time of the newest change that the answering node has, in ms since the epoch. It is 0 from an older node.
+    pub changed_ms: u64,
 }

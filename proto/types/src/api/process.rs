@@ -50,6 +50,8 @@ pub struct ProcessReport {
     /// Whether the kernel refused the congestion control BBR when the process started. False if the process does not
     /// report it.
     pub lacks_bbr: bool,
+    /// Whether a mount becomes the writer when its location becomes the main home. Older mounts do not report it.
+    pub writes_at_main_home: Option<bool>,
 }
 
 impl ProcessReport {

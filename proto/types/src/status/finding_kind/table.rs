@@ -467,4 +467,20 @@ findings! {
         advice: "Mount that disk and restart its agent, or run `qsfs sync` on the machine that wrote the changes. If \
             both are lost, mount the volume once with `--discard-tail`, which gives the changes up.",
     }
+    TwoClusters {
+        name: "TWO_CLUSTERS",
+        section: Metadata,
+        meaning: "A former metadata node leads a second cluster with the same id. Machines that use that cluster write \
+            changes that this one never gets.",
+        advice: "Stop the node that the text names (`systemctl disable --now qsfs-metad`), and restart the agents and \
+            mounts that have used it. See \"Who wins\" in the manual.",
+    }
+    MetadBehind {
+        name: "METAD_BEHIND",
+        section: Metadata,
+        meaning: "The metadata node of the second home answers, but lacks the latest changes. A takeover there would \
+            continue without them.",
+        advice: "Keep the main home running until this finding ends. If that takes long, check the link and the log of \
+            that node.",
+    }
 }
