@@ -1,13 +1,13 @@
 //! `qsfs takeover`: make the location of this machine the main home.
 //!
 //! While the cluster works, that is a change of one setting, after which the vote and the writing mount follow. If the
-//! main home is off, the cluster starts again from the copy on this machine, as with `qsfs metad recover`.
+//! main one of two homes is off, the cluster starts again from the copy on this machine, as with `qsfs metad recover`.
 
+mod forced;
 mod safe_state;
 
 use crate::machine::{DATA_DIR, Machine, StoppedMetad};
 use crate::output::{notice, print, print_plan};
-use crate::units;
 use crate::volume::handover;
 use anyhow::{Context as _, bail};
 use clap::{Args, ValueEnum};
@@ -19,9 +19,8 @@ use qsfs_metad::node::datadir::DataDir;
 use qsfs_proto::api::{FollowerReport, Member, MetadError, Mutation};
 use qsfs_proto::internal::probe_clock;
 use qsfs_zstor::id::{LocationName, VolumeName};
-use safe_state::{LostDisks, counted_status, judged_volumes};
+use safe_state::{LostDisks, judged_volumes};
 use std::collections::BTreeSet;
-use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -72,7 +71,8 @@ pub(crate) async fn run(arguments: &TakeoverArguments) -> anyhow::Result<()> {
     let may_fall_back = arguments.state != Some(TakeoverState::Newest);
     let warning = match Machine::load(data)? {
         Some(machine) if !machine.mount_follows_home() => {
-            "\nWarning: this machine has no mount that would write. To give it one, repeat its set-up with the kit"
+            "\nWarning: this machine has no mount that would write. To give it one, repeat its set-up with a kit \
+             that may write, and with `--mount-as home`"
         }
         _ => "",
     };
@@ -115,7 +115,7 @@ pub(crate) async fn run(arguments: &TakeoverArguments) -> anyhow::Result<()> {
         }
         Err(MetadError::NoQuorum(_) | MetadError::Unreachable(_)) => {
             check_clocks(&connection, &here).await?;
-            let (plan, lost) = plan_without_main(&connection, &here, may_fall_back).await;
+            let (plan, lost) = forced::plan(&connection, data, &here, may_fall_back).await?;
             if arguments.apply {
                 restart_from_copy(data).await?;
             }
@@ -184,55 +184,6 @@ async fn check_clocks(connection: &ClusterConnection, here: &LocationName) -> an
         }
     }
     Ok(())
-}
-
-async fn plan_without_main(
-    connection: &ClusterConnection,
-    here: &LocationName,
-    may_fall_back: bool,
-) -> (String, LostDisks) {
-    let (client, observed) = connection.client().stale().observed();
-    let main = client
-        .homes()
-        .await
-        .ok()
-        .and_then(|homes| homes.main)
-        .filter(|main| main != here);
-    let main = main.map_or("the other home".to_owned(), |main| main.to_string());
-    let lost = LostDisks::Main(main.clone());
-    let age_ms = observed.freshness().and_then(|fresh| fresh.age_ms);
-    let unknown = format!(
-        ".\nThe copy is from when this machine last reached {main}, before it was started. Later changes are missing"
-    );
-    let age = age_ms.map_or(unknown, |age_ms| {
-        format!(
-            ", which was current {} ago",
-            units::seconds(age_ms.div_ceil(1_000))
-        )
-    });
-    let volumes = counted_status(&client).await.map(|status| status.volumes);
-    let mut warnings = String::new();
-    for volume in volumes.unwrap_or_default() {
-        if may_fall_back && lost.state_left(&volume).is_some() {
-            warnings += &lost.plan(std::slice::from_ref(&volume));
-        } else if volume.loss_budget.locations == 0 {
-            let _ = write!(
-                warnings,
-                "\nWarning: not all files of {} survive the loss of a location. Some or all cannot be read \
-                 until {main} returns",
-                volume.name
-            );
-        }
-    }
-    let plan = format!(
-        "make {here} the main home, and continue from its copy{age}\n\
-         No leader answers. If only the link is broken, {main} goes on writing, and the two homes do not see each\n\
-         other's changes. When they meet again, {here} wins, and what only {main} has is kept there as stranded \
-         data\n\
-         If {main} will return with its disks, then run `qsfs --local-admin heal away {main} 7d`. Otherwise its shards \
-         are\nrebuilt on the disks of this home{warnings}"
-    );
-    (plan, lost)
 }
 
 async fn restart_from_copy(data: &Path) -> anyhow::Result<()> {

@@ -7,10 +7,12 @@ mod album;
 mod household;
 mod machine;
 mod released;
+mod second_home;
 mod set_up;
 mod settings;
 mod soak;
 mod takeover;
+mod winner;
 mod wrong_clock;
 
 pub(crate) use machine::Site;

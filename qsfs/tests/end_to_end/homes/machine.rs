@@ -18,6 +18,8 @@ pub(crate) struct Site(Daemons);
 pub(crate) struct Machine {
     pub(crate) qsfs: Binary,
     pub(crate) address: String,
+    /// The address of the web page, or `off`.
+    pub(crate) web: String,
     name: String,
     base: PathBuf,
     line: String,
@@ -48,6 +50,7 @@ impl Site {
                 high | 0x80,
                 NEXT.fetch_add(1, Ordering::Relaxed)
             ),
+            web: "off".to_owned(),
             name: name.to_owned(),
             base: self.base().to_owned(),
             line: String::new(),
@@ -93,7 +96,9 @@ impl Machine {
             self.name, self.address
         );
         command.args(self.words(&own)).env_remove("XDG_STATE_HOME");
-        command.env("QSFS_METRICS", "off").env("QSFS_WEB", "off");
+        command
+            .env("QSFS_METRICS", "off")
+            .env("QSFS_WEB", &self.web);
         command
     }
 

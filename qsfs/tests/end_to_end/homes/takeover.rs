@@ -9,7 +9,7 @@ use std::fs::{self, File};
 use std::io::Write as _;
 use std::process::{Command, Stdio};
 
-fn two_homes(site: &Site) -> [Machine; 2] {
+pub(super) fn two_homes(site: &Site) -> [Machine; 2] {
     let [mut ams, mut par] = ["ams", "par"].map(|name| site.machine(name));
     let token = ams.set_up_server(&format!("{INIT} --retain 1d"));
     par.set_up_server(&join(&token, "par"));
@@ -34,7 +34,7 @@ fn append(machine: &Machine, line: &str) {
     ledger.sync_all().unwrap();
 }
 
-fn wait_until_healthy(machine: &Machine) {
+pub(super) fn wait_until_healthy(machine: &Machine) {
     machine.qsfs.wait_status("a healthy cluster", |status| {
         status.verdict == StatusVerdict::Ok
             && status.volumes[0].survives.contains("can write after")
