@@ -6,7 +6,7 @@
 use super::{VolumeRetention, delete, key, lifetime, note, rollback};
 use crate::state::kv::{Kv, KvError, RowKey};
 use crate::state::settings::single;
-use crate::state::{ApplyCommandError, State, push_log, records, tails, tombstones};
+use crate::state::{ApplyCommandError, State, backends, push_log, records, tails, tombstones};
 use qsfs_types::api::{Applied, MetadError, RetainedState, TailSegment, Verdict, Volume};
 use qsfs_types::internal::SetAsideStatus;
 use qsfs_zstor::id::{BackendId, DatafileId, Epoch, Stream, VolumeId};
@@ -146,6 +146,7 @@ pub(in crate::state) fn fall_back<K: Kv>(
     row.changed_ms = Some(now_ms + 1);
     note(state, &volume, &mut row, Some(target.head_ms), now_ms)?;
     state.put_row(key(id), &row);
+    count_as_down(state, missing, now_ms)?;
     restore_tail(state, &volume, tail.unwrap_or_default(), missing)?;
     Ok(Applied::Volume(Box::new(volume)))
 }
@@ -186,6 +187,20 @@ fn take_whole_tail<K: Kv>(
     }
     state.delete(former_tail_key(volume.id));
     Ok(segments)
+}
+
+/// The leader after a takeover has not judged the missing backends yet, so a discard would take them for returned.
+fn count_as_down<K: Kv>(
+    state: &mut State<K>,
+    missing: &[BackendId],
+    now_ms: u64,
+) -> Result<(), ApplyCommandError> {
+    for backend in state.backends()? {
+        if backend.verdict < Verdict::Down && missing.contains(&backend.id) {
+            backends::set_verdicts(state, &[(backend.id, Verdict::Down)], now_ms)?;
+        }
+    }
+    Ok(())
 }
 
 /// Gives a volume the tail that had continued its head, as far as the remaining backends have it.

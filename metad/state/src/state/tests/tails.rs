@@ -118,4 +118,10 @@ fn a_fallback_sets_aside_the_tail_that_only_the_main_home_has() {
     assert_eq!(state.tail(VOLUME).unwrap().log.segments, []);
     fallback::fall_back(&mut state, VOLUME, 0, &[BackendId(1)], cluster.now_ms).unwrap();
     assert_eq!(state.set_aside_segments(VOLUME, None).unwrap(), segments);
+    let verdict = state.backend(BackendId(1)).unwrap().unwrap().verdict;
+    assert_eq!(
+        verdict,
+        qsfs_types::api::Verdict::Down,
+        "a discard must not count on it"
+    );
 }
