@@ -165,8 +165,11 @@ fn the_clock_of_the_only_machine_ends_no_protection() {
         )
     });
     ams.assert_nothing_expires();
+    // The newest of them may expire only in a later run.
+    let mut expired = 0;
     wait_for("states of the mirror to expire", || {
-        holds(ams.mirror("2s") >= 7, "they stay")
+        expired += ams.mirror("2s");
+        holds(expired >= 7, format!("only {expired} have"))
     });
 }
 
