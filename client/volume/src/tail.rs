@@ -12,6 +12,7 @@ pub(crate) mod link;
 mod pace;
 pub(crate) mod progress;
 pub(crate) mod receiver;
+mod repairs;
 pub(crate) mod replicator;
 mod source;
 

@@ -214,6 +214,11 @@ impl TailWriter {
     /// A member that is absent has probably missed the push, so its entries may be all that its home has of these
     /// changes. It gets no request, which could still arrive.
     pub fn trim(&mut self, head: DatafileId) -> bool {
+        self.trim_up_to_members(head, usize::MAX)
+    }
+
+    /// Like [`Self::trim`], but segments with more members than this keep their entries.
+    fn trim_up_to_members(&mut self, head: DatafileId, members_max: usize) -> bool {
         let committed = self
             .uncommitted
             .extract_if(.., |(_, journal), _| *journal <= head);
@@ -227,7 +232,10 @@ impl TailWriter {
         let is_present = |member: &BackendId| sites.iter().any(|site| site.backend == *member);
         for TailSegment { id, members, .. } in &self.log.segments {
             // The segment of a former writer may also belong to a state that a takeover has set aside.
-            let Some(&end) = ends.get(id).filter(|_| id.epoch == self.log.epoch) else {
+            let Some(&end) = ends
+                .get(id)
+                .filter(|_| id.epoch == self.log.epoch && members.len() <= members_max)
+            else {
                 continue;
             };
             for member in members.iter().copied().filter(is_present) {
@@ -241,21 +249,15 @@ impl TailWriter {
         true
     }
 
-    /// Like [`Self::trim`], for a head that was pushed below its policy. A redundant tail survives more than such a
-    /// push, so its entries stay on the members. The segment ends, and agents remove it when repairs have caught up.
+    /// Like [`Self::trim`], while pushes are below their policy. A segment with several members may survive more than
+    /// they do, so it keeps its entries and ends. Agents remove it when repairs have caught up.
     #[doc(hidden)]
     pub fn leave_to_members(&mut self, head: DatafileId) -> bool {
-        if !self.quality.0 {
-            return self.trim(head);
-        }
-        let committed = self
-            .uncommitted
-            .extract_if(.., |(_, journal), _| *journal <= head)
-            .count();
-        if committed > 0 {
+        let emptied = self.trim_up_to_members(head, 1);
+        if emptied && self.members().len() > 1 {
             self.close();
         }
-        committed > 0
+        emptied
     }
 
     /// Removes the closed segments that [`Self::trim`] has emptied from the log, so that a takeover does not need their

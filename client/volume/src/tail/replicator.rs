@@ -5,6 +5,7 @@ use super::TailOptions;
 use super::link::TailLink;
 use super::pace::TailPace;
 use super::progress::TailProgress;
+use super::repairs::RepairWatch;
 use super::source::{BatchLimits, TailBatch, TailSource};
 use crate::push::Pusher;
 use crate::push::transfer::TransferContext;
@@ -50,6 +51,7 @@ pub(crate) struct Replicator {
     /// The last operation and the start time of the round in progress.
     round: Option<(u64, u64)>,
     pace: TailPace,
+    repairs: RepairWatch,
     /// The bytes that the push had stored when the tail last waited for the push.
     pushed_bytes: u64,
     last_entry: Instant,
@@ -89,6 +91,7 @@ impl Replicator {
             source: TailSource::new(&context.store),
             round: None,
             pace: TailPace::default(),
+            repairs: RepairWatch::default(),
             pushed_bytes: 0,
             last_entry: Instant::now(),
             shorten_from: is_shared.then(Instant::now),
@@ -358,12 +361,17 @@ impl Replicator {
     fn free_committed(&mut self) -> bool {
         let status = self.pusher.status();
         let head = status.head.datafile;
-        match status.below_policy.contains(&head)
-            && self.context.policy.lock().survive_locations > 0
+        let below_policy = status.below_policy.len();
+        if !self.repairs.is_pending(below_policy)
+            || self.context.policy.lock().survive_locations == 0
         {
-            true => self.writer.leave_to_members(head),
-            false => self.writer.trim(head),
+            return self.writer.trim(head);
         }
+        let emptied = self.writer.leave_to_members(head);
+        if emptied {
+            self.repairs.ask(&self.context, below_policy);
+        }
+        emptied
     }
 
     /// Frees the committed entries, and closes a segment whose members are down or being drained. This also runs while

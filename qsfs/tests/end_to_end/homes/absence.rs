@@ -458,3 +458,40 @@ fn a_push_below_the_policy_leaves_the_tail_on_the_disks() {
         extract(&household, "--state 1")
     });
 }
+
+/// A push during a short outage freed what the second home had of the tail. So did a
+/// later push at the policy, although an earlier journal had not arrived.
+#[test]
+fn the_second_home_keeps_its_tail_until_all_pushes_have_arrived() {
+    let Some(mut household) = Household::start(HomeLayout::Two) else {
+        return;
+    };
+    fill(&household, 1, 1);
+    household.run(Ams, "heal pause").ok();
+    let wait_for_photo = |household: &Household, photo| {
+        wait_for("the tail at the second home", || {
+            let (found, printed) = household.extract(&household.freeze(), Ams, &ALBUM, "");
+            holds(found.complete.contains(&photo), printed)
+        });
+    };
+    ALBUM.add(&household.mount(), 2);
+    wait_for_photo(&household, 2);
+    household.power_off(Par);
+    // The writer is refused at once, before metad has noticed anything.
+    household.restore_line(Par);
+    household.push();
+    household.power_on(Par, 100.0);
+    household.wait_for_backends(Par, &["up"]);
+    sleep(BEYOND_TIMERS);
+    ALBUM.add(&household.mount(), 3);
+    wait_for_photo(&household, 3);
+    household.push();
+    sleep(BEYOND_TIMERS / 4);
+    assert_second_home_has(&household, &[1, 2, 3].into(), "after the pushes");
+
+    lose_main_home(&mut household);
+    wait_for("the state that is set aside", || {
+        let (found, printed) = household.extract(&household.freeze(), Ams, &ALBUM, "--state 1");
+        holds(found.complete == [1, 2, 3].into(), printed)
+    });
+}
