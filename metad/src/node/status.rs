@@ -420,7 +420,7 @@ fn assemble(
                 let safe = safe_state::describe(safe, volume);
                 inputs.status.survives = format!("{safe} {}", inputs.status.survives);
             }
-            if let Some(exposed) = tails::describe_exposed(state, volume, &inputs.status) {
+            if let Some(exposed) = tails::describe_exposed(state, view, volume, &inputs.status) {
                 inputs.status.survives = format!("{} {exposed}", inputs.status.survives);
             }
             inputs.status.advice = layout.advice(volume, inputs.status.retention.is_some());

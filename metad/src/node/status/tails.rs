@@ -1,8 +1,9 @@
 //! Findings about the tails and the followers of volumes.
 
-use super::StateView;
 use super::findings::StatusInputs;
+use super::{LeaderView, StateView};
 use qsfs_proto::api::{FollowerReport, Intent, ProcessReport, Volume};
+use qsfs_proto::internal::VolumeSegment;
 use qsfs_proto::status::{Finding, FindingKind, StatusVerdict, VolumeStatus, holds_tails};
 use qsfs_proto::units;
 use qsfs_zstor::id::BackendId;
@@ -89,10 +90,23 @@ pub(super) fn find(volume: &VolumeStatus, found: &mut Vec<Finding>) {
 /// Returns a sentence if the unpushed changes of a volume would not survive the loss of a location, unlike its policy.
 pub(super) fn describe_exposed(
     state: &StateView,
+    view: &LeaderView,
     volume: &Volume,
     status: &VolumeStatus,
 ) -> Option<String> {
-    let members = &state.segments.get(&volume.id)?.last()?.members;
+    let segment = state.segments.get(&volume.id)?.last()?;
+    let wanted = VolumeSegment {
+        volume: volume.id,
+        id: segment.id,
+    };
+    let mut members = segment.members.clone();
+    members.retain(|member| {
+        let absent = view
+            .facts
+            .get(member)
+            .and_then(|facts| facts.absent_tails.as_ref());
+        absent.is_none_or(|absent| absent.readable.contains(&wanted))
+    });
     let backends = state
         .backends
         .iter()
@@ -101,7 +115,7 @@ pub(super) fn describe_exposed(
     let first = locations.next()?;
     let is_pushed = status.tail.is_some() && status.at_risk_bytes == 0;
     (volume.policy.survive_locations > 0 && !is_pushed && locations.all(|other| other == first))
-        .then(|| format!("Changes that are not pushed yet have reached only {first}."))
+        .then(|| format!("Changes that are not pushed yet can be read only at {first}."))
 }
 
 pub(super) fn names<'a>(volumes: impl Iterator<Item = &'a Volume>) -> Vec<String> {

@@ -250,7 +250,7 @@ fn wait_for_tail_at_main_home(household: &Household) {
     wait_for("the status of the tail", || {
         let status = household.run(Ams, "status --json").stdout;
         holds(
-            status.contains("not pushed yet have reached only ams"),
+            status.contains("not pushed yet can be read only at ams"),
             &status,
         )
     });
