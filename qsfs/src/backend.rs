@@ -287,8 +287,11 @@ async fn wait_empty(
 
 /// Whether a backend that is leaving holds nothing but tails, which their writers are about to push.
 fn awaits_push(status: &Status, backend: &BackendStatus) -> bool {
+    // No push frees a tail that is set aside.
     let has_writer = |name: &String| {
-        (status.volumes.iter()).any(|volume| volume.name == *name && volume.writer.is_some())
+        (status.volumes.iter()).any(|volume| {
+            volume.name == *name && volume.writer.is_some() && volume.set_aside.is_none()
+        })
     };
     let is_blocked =
         (status.findings.iter()).any(|finding| finding.name == FindingKind::DrainBlocked.name());

@@ -164,7 +164,7 @@ pub(super) async fn discard_newer(
     }
     let plan = format!(
         "discard what takeovers have set aside of {}\n\
-         The files that only those states have are deleted for good. Retention keeps only what can be read now.\n\
+         The files that only those states have are deleted for good. Retention may not keep them whole.\n\
          Many of them may still be readable: first mount or extract those states of `qsfs history`",
         names.join(", ")
     );

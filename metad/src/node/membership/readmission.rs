@@ -1,8 +1,9 @@
 //! Decides whether a node may join again with a token that it has made itself.
 //!
 //! A member may, after damage. A node that a takeover has left behind may only become the copy at the second home,
-//! which has no vote. Any other node needs a token from the owner. The node checks that, and so does the leader, because
-//! a machine that was put aside is not upgraded. This prevents accidents only: each node has the key of the authority.
+//! which has no vote. Any other node needs a token from the owner. The node checks that, and so does the leader,
+//! because a machine that was put aside is not upgraded. This prevents accidents only: each node has the key of the
+//! authority.
 
 use crate::state::command::MemberRow;
 use crate::state::members::ID_GAP;
