@@ -5,6 +5,7 @@
 
 use qsfs_proto::api::{MetadError, SegmentId};
 use qsfs_proto::client::MetadClient;
+use qsfs_proto::status::FindingKind;
 use qsfs_zstor::id::{BackendId, Epoch, VolumeId};
 
 /// Limits for each volume and backend. They leave room for the present tail.
@@ -46,8 +47,17 @@ impl KeptSegments {
         let mut states = volume.safe_state.iter().flat_map(|safe| &safe.after_loss);
         let is_exposed =
             states.any(|state| here.is_some_and(|here| here.location != state.location));
+        // metad knows no state while it goes through its records, as after a restart.
+        let is_unknown = status
+            .findings
+            .iter()
+            .any(|finding| finding.is(FindingKind::StillCounting))
+            || volume
+                .safe_state
+                .as_ref()
+                .is_some_and(|safe| safe.time_ms.is_none());
         let until = match volume.set_aside {
-            _ if is_exposed => Epoch(u64::MAX),
+            _ if is_exposed || is_unknown => Epoch(u64::MAX),
             Some(aside) => Epoch(aside.epoch),
             None => return Ok(Self::default()),
         };
