@@ -117,9 +117,13 @@ fn the_tail_is_encrypted_at_two_locations_until_it_is_pushed() {
         fs::read_to_string(next.dir.join("telling-name")).unwrap(),
         secret
     );
-    wait_for("the pushed copies to be removed", || {
-        holds(!copies().contains("loc1"), copies())
-    });
+    // The copies stay while the push is below its policy. Then agents remove them after two searches.
+    cluster.start_again(&["loc2"]);
+    qsfs_jepsen_tests::wait_within(
+        3 * qsfs_jepsen_tests::wait::PATIENCE,
+        "the pushed copies to be removed",
+        || holds(copies().is_empty(), copies()),
+    );
 }
 
 #[test]
