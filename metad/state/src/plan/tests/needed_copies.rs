@@ -397,7 +397,7 @@ fn a_discard_frees_the_ids_of_a_restored_tail_and_the_tail_that_was_set_aside() 
         volume: VOLUME,
         log,
     });
-    world.commit(2, &AT_BOTH);
+    world.commit(2, &ONLY_AT_LOC1);
     world.checkpoint(3, &ONLY_AT_LOC1, []);
     let position = world.safe_state().unwrap().after_loss[0].position;
     world.mutate(Mutation::FallBack {
@@ -424,9 +424,17 @@ fn a_discard_frees_the_ids_of_a_restored_tail_and_the_tail_that_was_set_aside() 
 
     world.mutate(Mutation::DiscardSetAside { volume: VOLUME });
     assert_eq!(tail(&world, None), []);
-    world.epoch = world.cluster.acquire(1, true).unwrap();
-    world.commit(2, &ONLY_AT_LOC1);
-    assert_eq!(world.places(2), ONLY_AT_LOC1);
+    let epoch = world.cluster.acquire(1, true).unwrap();
+    let mut beginning = record(2, Stream::Data, &AT_BOTH);
+    beginning.epoch = epoch;
+    beginning.salt = record(9, Stream::Data, &AT_BOTH).salt;
+    world.mutate(Mutation::CommitDatafiles {
+        volume: VOLUME,
+        epoch,
+        records: vec![beginning],
+        head: None,
+    });
+    assert_eq!(world.places(2), AT_BOTH);
 }
 
 /// After a rollback to a state that the second home lacked, no safe state was known, and no takeover mounted.
