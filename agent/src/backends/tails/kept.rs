@@ -22,6 +22,12 @@ pub(crate) struct KeptSegments {
 }
 
 impl KeptSegments {
+    const ANY_EPOCH: Self = Self {
+        until: Epoch(u64::MAX),
+        segments_left: SEGMENTS_MAX,
+        bytes_left: BYTES_MAX,
+    };
+
     /// `own` has the backends of this agent.
     pub(crate) async fn ask(
         client: &MetadClient,
@@ -29,7 +35,14 @@ impl KeptSegments {
         id: VolumeId,
     ) -> Result<Self, MetadError> {
         let name = match client.volume_by_id(id).await {
-            Err(MetadError::NoSuchVolume(_)) => return Ok(Self::default()),
+            // A removed volume may be brought back, and the status says nothing about it.
+            Err(MetadError::NoSuchVolume(_)) => {
+                let mut removed = client.removed_volumes().await?.volumes.into_iter();
+                return Ok(match removed.any(|removed| removed.volume.id == id) {
+                    true => Self::ANY_EPOCH,
+                    false => Self::default(),
+                });
+            }
             found => found?.name,
         };
         let status = client.status().await?;
@@ -42,7 +55,8 @@ impl KeptSegments {
             .iter()
             .find(|volume| volume.name == name.as_str())
         else {
-            return Ok(Self::default());
+            // It has just been renamed.
+            return Ok(Self::ANY_EPOCH);
         };
         let mut states = volume.safe_state.iter().flat_map(|safe| &safe.after_loss);
         let is_exposed =
