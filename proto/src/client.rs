@@ -671,6 +671,34 @@ impl MetadClient {
         }
     }
 
+    /// The forks that takeovers have made in a volume. An older metad knows none.
+    #[doc(hidden)]
+    pub async fn forks(
+        &self,
+        volume: VolumeId,
+    ) -> Result<crate::internal::VolumeForks, MetadError> {
+        match self.ask(Query::Forks(volume)).await {
+            Ok(Answer::Forks(forks)) => Ok(forks),
+            Ok(_) => Err(wrong_answer()),
+            Err(MetadError::Invalid(_)) => Ok(crate::internal::VolumeForks::default()),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// All stripes of these datafiles: those with a record, the released ones and the stranded ones.
+    #[doc(hidden)]
+    pub async fn stored_stripes(
+        &self,
+        volume: VolumeId,
+        datafiles: &[DatafileId],
+    ) -> Result<Vec<EncodingRecord>, MetadError> {
+        let datafiles = datafiles.to_vec();
+        match self.ask(Query::StoredStripes { volume, datafiles }).await? {
+            Answer::Records(records) => Ok(records),
+            _ => Err(wrong_answer()),
+        }
+    }
+
     /// The removed volumes that can be brought back, and the grace of volumes that are removed now.
     pub async fn removed_volumes(&self) -> Result<RemovedVolumes, MetadError> {
         match self.ask(Query::RemovedVolumes).await? {

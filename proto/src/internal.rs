@@ -11,6 +11,6 @@ pub use crate::signatures::{Signatures, UnknownSignatures};
 pub use qsfs_types::internal::{
     AbsentTails, BackendClaim, ClusterClock, Homes, JoinPreview, MIRROR_CHECK_EVERY_MS,
     MirrorReport, PUT_OFF_MAX, PreviewRequest, SafeState, SetAsideStatus, StorageClaim,
-    StorageKind, SurvivingState, TimeGap, VolumeSegment, VolumeStorage, WitnessedTime,
-    with_local_admin,
+    StorageKind, SurvivingState, TimeGap, VolumeFork, VolumeForks, VolumeSegment, VolumeStorage,
+    WitnessedTime, with_local_admin,
 };

@@ -6,7 +6,7 @@ use crate::api::{
     PlacementAnswer, ProcessReport, RemovedVolumes, RetainedState, Retention, Secret, TokenInfo,
     Volume, VolumeTail,
 };
-use crate::internal::{Homes, VolumeStorage};
+use crate::internal::{Homes, VolumeForks, VolumeStorage};
 use crate::status::Status;
 use qsfs_zstor::id::{BackendId, DatafileId, MetadId, Stream, VolumeId, VolumeName};
 use qsfs_zstor::record::EncodingRecord;
@@ -111,6 +111,11 @@ pub enum Query {
         volume: VolumeId,
         state: Option<u64>,
     },
+    Forks(VolumeId),
+    StoredStripes {
+        volume: VolumeId,
+        datafiles: Vec<DatafileId>,
+    },
 }
 
 impl Query {
@@ -122,6 +127,8 @@ impl Query {
             Self::Volumes => "volumes",
             Self::Records { .. } => "records",
             Self::Tombstones { .. } => "tombstones",
+            Self::Forks(_) => "forks",
+            Self::StoredStripes { .. } => "stored_stripes",
             Self::SetAsideTail { .. } => "set_aside_tail",
             Self::ReleasedRecord { .. } => "released_record",
             Self::ListRecords { .. } => "list_records",
@@ -196,4 +203,5 @@ pub enum Answer {
     AccessRules(Vec<Secret>),
     StorageLimits(Vec<VolumeStorage>),
     Homes(Homes),
+    Forks(VolumeForks),
 }

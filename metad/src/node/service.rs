@@ -334,11 +334,24 @@ impl MetadService for Service {
         (volume, datafile): (VolumeId, DatafileId),
         shard: (BackendId, u32),
     ) -> Result<Vec<EncodingRecord>, CallError> {
+        // The agent deletes what this answer lacks.
+        if self
+            .read(|state| state.unsearched_backends())?
+            .iter()
+            .any(|backend| backend.id == shard.0)
+        {
+            return Err(MetadError::Busy(format!(
+                "backend {} is being searched for stranded data",
+                shard.0
+            ))
+            .into());
+        }
         let mut found = self.read(|state| state.tombstones_of_datafile(volume, datafile))?;
         found.retain(|tombstone| tombstone.places.contains_key(&shard));
         Ok(found
             .into_iter()
             .map(|tombstone| tombstone.record)
+            .chain(self.read(|state| state.kept_stranded_stripes(volume, datafile))?)
             .collect())
     }
 

@@ -24,6 +24,7 @@ pub mod changes;
 pub mod clients;
 pub mod command;
 mod custody;
+pub(crate) mod forks;
 pub mod graces;
 mod key_proofs;
 pub mod kv;
@@ -394,6 +395,10 @@ fn run<K: Kv>(
             push_log::update(state, *volume, *keep_from, *copies_deleted_on, now_ms)?;
             Ok(Reply::Applied(Applied::Done))
         }
+        Command::NoteUnknownStripes(stripes, searched) => {
+            forks::note_found(state, stripes, *searched, now_ms)?;
+            Ok(Reply::Applied(Applied::Done))
+        }
         Command::ConfirmRollback(volume, epoch) => {
             push_log::confirm_rollback(state, *volume, *epoch)?;
             Ok(Reply::Applied(Applied::Done))
@@ -556,6 +561,11 @@ fn mutate<K: Kv>(
             position,
             missing,
         } => retention::fallback::fall_back(state, *volume, *position, missing, now_ms),
+        Mutation::SettleFork {
+            volume,
+            journal,
+            discard,
+        } => forks::settle(state, (*volume, *journal), *discard, now_ms),
         Mutation::DiscardSetAside { volume } => {
             retention::fallback::discard(state, *volume, now_ms)
         }

@@ -66,6 +66,10 @@ impl GrpcService {
                 Answer::Volumes(volumes)
             }
             Query::Tail(volume) => Answer::Tail(service.tail(volume).await?),
+            Query::Forks(volume) => Answer::Forks(self.retention()?.forks(volume)?),
+            Query::StoredStripes { volume, datafiles } => {
+                Answer::Records(self.retention()?.stored_stripes(volume, &datafiles)?)
+            }
             Query::SetAsideTail { volume, state } => {
                 Answer::Tail(self.retention()?.set_aside_tail(volume, state)?)
             }

@@ -130,6 +130,7 @@ pub(super) fn permit_mutation(
         | Mutation::SetTailLog { volume, .. }
         | Mutation::SetHandover { volume, .. }
         | Mutation::SetStranded { volume, .. }
+        | Mutation::SettleFork { volume, .. }
         | Mutation::SetLabelSecret { volume, .. }
         | Mutation::SetAccessRule { volume, .. }
         | Mutation::ScheduleDrills { volume, .. }
@@ -199,6 +200,8 @@ pub(super) fn permit_query(caller: &PeerIdentity, query: &Query) -> Result<(), M
         | Query::RenewCertificate(_) => Allowed::Members,
         Query::VolumeById(volume)
         | Query::Tail(volume)
+        | Query::Forks(volume)
+        | Query::StoredStripes { volume, .. }
         | Query::SetAsideTail { volume, .. }
         | Query::Retention(volume)
         | Query::StorageLimits { volume: Some(volume) }

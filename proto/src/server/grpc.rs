@@ -573,9 +573,9 @@ fn check_mutation_size(mutation: &Mutation) -> Result<(), WireError> {
 
 fn check_query_size(query: &Query) -> Result<(), WireError> {
     match query {
-        Query::Records { datafiles, .. } | Query::StateRecords { datafiles, .. } => {
-            check_count("datafiles", datafiles.len())
-        }
+        Query::Records { datafiles, .. }
+        | Query::StateRecords { datafiles, .. }
+        | Query::StoredStripes { datafiles, .. } => check_count("datafiles", datafiles.len()),
         Query::ListRecords { limit, .. }
         | Query::ListStateRecords { limit, .. }
         | Query::BackendShards { limit, .. }

@@ -3,6 +3,7 @@
 use super::CallError;
 use crate::api::{AuditEvent, RetainedState, Retention, VolumeTail};
 use crate::identity::PeerIdentity;
+use crate::internal::VolumeForks;
 use async_trait::async_trait;
 use qsfs_zstor::id::{DatafileId, Stream, VolumeId};
 use qsfs_zstor::record::EncodingRecord;
@@ -42,6 +43,22 @@ pub trait RetentionService: Send + Sync {
         _state: Option<u64>,
     ) -> Result<VolumeTail, CallError> {
         Ok(VolumeTail::default())
+    }
+
+    /// Reads the forks that takeovers have made in a volume.
+    #[doc(hidden)]
+    fn forks(&self, _volume: VolumeId) -> Result<VolumeForks, CallError> {
+        Ok(VolumeForks::default())
+    }
+
+    /// Reads all stripes of these datafiles, in whichever history they are.
+    #[doc(hidden)]
+    fn stored_stripes(
+        &self,
+        _volume: VolumeId,
+        _datafiles: &[DatafileId],
+    ) -> Result<Vec<EncodingRecord>, CallError> {
+        Ok(Vec::new())
     }
 
     /// Reads a page of at most `limit` records after `after`: of the retained state with this number, or of the

@@ -176,6 +176,8 @@ table!(mutations: Mutation;
         Mutation::ReportMirror { volume: own(), report: Default::default(), forget: true };
     Mutation::SetStranded { .. } => VOLUME,
         Mutation::SetStranded { volume: own(), client: qsfs_zstor::id::ClientId::from_bytes([1; 16]), data: None };
+    Mutation::SettleFork { .. } => VOLUME,
+        Mutation::SettleFork { volume: own(), journal: DatafileId(1), discard: true };
     Mutation::SetHandover { .. } => VOLUME, Mutation::SetHandover { volume: own(), handover: None };
     Mutation::SetLabelSecret { .. } => VOLUME,
         Mutation::SetLabelSecret { volume: own(), epoch: Epoch(1), secret: crate::api::Secret(String::new()) };
@@ -255,6 +257,8 @@ table!(queries: Query;
         Query::RenewCertificate(KeyRequest::new().unwrap().csr_pem().to_owned());
     Query::CertificateLife => MEMBERS, Query::CertificateLife;
     Query::Tail(_) => DATA, Query::Tail(own());
+    Query::Forks(_) => DATA, Query::Forks(own());
+    Query::StoredStripes { .. } => DATA, Query::StoredStripes { volume: own(), datafiles: vec![] };
     Query::SetAsideTail { .. } => DATA, Query::SetAsideTail { volume: own(), state: None };
     Query::RemovedVolumes => MEMBERS, Query::RemovedVolumes;
     Query::Report(_) => MEMBERS, Query::Report(Box::default());

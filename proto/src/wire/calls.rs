@@ -5,7 +5,7 @@ use super::{Wire, WireError, pb, required, wire_oneof, wire_struct};
 use crate::api::{
     AgentOrder, AgentReport, Applied, JoinGrant, JoinRequest, MetadError, Mutation, RebuildJob,
 };
-use crate::internal::{Homes, JoinPreview, PreviewRequest};
+use crate::internal::{Homes, JoinPreview, PreviewRequest, VolumeFork, VolumeForks};
 use crate::query::{Answer, Query};
 use crate::server::RequestId;
 use crate::watch::{Change, WatchRequest};
@@ -39,6 +39,16 @@ wire_struct!(JoinPreview {
     problems,
     metad_names
 });
+wire_struct!(VolumeFork {
+    epoch,
+    former_epoch,
+    head,
+    common,
+    stranded,
+    successors,
+    is_continued
+});
+wire_struct!(VolumeForks { forks, unsearched });
 wire_struct!(Homes {
     main,
     is_copy,
@@ -114,6 +124,7 @@ wire_oneof!(Mutation in mutation;
         SetStorageLimit = SetStorageLimit { volume, limit_bytes },
         SetMainLocation = SetMainLocation { location },
         ReportMirror = ReportMirror { volume, report, forget },
+        SettleFork = SettleFork { volume, journal, discard },
         FallBack = FallBack { volume, position, missing },
         DiscardSetAside = DiscardSetAside { volume },
     }
@@ -132,6 +143,7 @@ wire_oneof!(Query in query;
         Records = AskRecords { volume, datafiles },
         ReleasedRecord = AskReleasedRecord { volume, datafile },
         Tombstones = AskTombstones { volume, datafile, backend, shard },
+        StoredStripes = AskStoredStripes { volume, datafiles },
         SetAsideTail = AskSetAsideTail { volume, state },
         ListRecords = AskListRecords { volume, stream, after, limit },
         BackendShards = AskBackendShards { backend, after, limit },
@@ -148,7 +160,7 @@ wire_oneof!(Query in query;
     }
     values {
         Volume, VolumeById, RemoveMember, TransferLeader, RenewCertificate, Report, Tail, Retention,
-        LeaseHolder,
+        LeaseHolder, Forks,
     }
     units {
         Volumes, Backends, BackendFacts, Agents, Status, Members, Settings, Tokens, CertificateLife,
@@ -162,7 +174,7 @@ wire_oneof!(Answer in answer;
         Volume, Volumes, Records, Backends, BackendFacts, Agents, BackendShards, Placement, Status,
         Members, Settings, Tokens, Certificate, CertificateLife, RemovedVolumes, FencedClients,
         Processes, Clients, WebTicket, Tail, Retention, History, Audit, LeaseHolder, HasRetention,
-        Skipped, AccessRules, StorageLimits, Homes,
+        Skipped, AccessRules, StorageLimits, Homes, Forks,
     }
     units { Done }
 );

@@ -14,7 +14,7 @@ use crate::api::{
 };
 use crate::internal::{
     AbsentTails, BackendClaim, MirrorReport, SafeState, SetAsideStatus, StorageClaim, StorageKind,
-    SurvivingState, VolumeSegment, VolumeStorage,
+    SurvivingState, VolumeFork, VolumeForks, VolumeSegment, VolumeStorage,
 };
 use crate::query::{Answer, Query};
 use crate::server::{CallError, RequestId};
@@ -595,6 +595,16 @@ arb_struct!(SurvivingState {
     position
 });
 arb_struct!(SetAsideStatus { state, epoch });
+arb_struct!(VolumeFork {
+    epoch,
+    former_epoch,
+    head,
+    common,
+    stranded,
+    successors,
+    is_continued
+});
+arb_struct!(VolumeForks { forks, unsearched });
 arb_struct!(SafeState {
     time_ms,
     newer_bytes,
@@ -788,6 +798,7 @@ arb_enum!(Mutation:
     },
     |r| Self::RequireKeyProof { volume: Arb::arb(r), required: Arb::arb(r) },
     |r| Self::SetAccessRule { volume: Arb::arb(r), name: Arb::arb(r), value: Arb::arb(r) },
+    |r| Self::SettleFork { volume: Arb::arb(r), journal: Arb::arb(r), discard: Arb::arb(r) },
     |r| Self::FallBack { volume: Arb::arb(r), position: Arb::arb(r), missing: Arb::arb(r) },
     |r| Self::DiscardSetAside { volume: Arb::arb(r) },
     |r| Self::SetMainLocation { location: Arb::arb(r) },
@@ -850,6 +861,8 @@ arb_enum!(Query:
     |_| Self::Homes,
     |r| Self::AccessRules { volume: Arb::arb(r), names: Arb::arb(r) },
     |r| Self::StorageLimits { volume: Arb::arb(r) },
+    |r| Self::Forks(Arb::arb(r)),
+    |r| Self::StoredStripes { volume: Arb::arb(r), datafiles: Arb::arb(r) },
     |r| Self::SetAsideTail { volume: Arb::arb(r), state: Arb::arb(r) },
     |r| Self::Tombstones { volume: Arb::arb(r), datafile: Arb::arb(r), backend: Arb::arb(r), shard: Arb::arb(r) },
     |r| Self::ReleasedRecord { volume: Arb::arb(r), datafile: Arb::arb(r) },
@@ -880,6 +893,7 @@ arb_enum!(Answer:
     |r| Self::Audit(Arb::arb(r)),
     |r| Self::LeaseHolder(Arb::arb(r)),
     |r| Self::HasRetention(Arb::arb(r)),
+    |r| Self::Forks(Arb::arb(r)),
     |r| Self::Homes(crate::internal::Homes { main: Arb::arb(r), is_copy: Arb::arb(r), changed_ms: Arb::arb(r) }),
     |r| Self::AccessRules(Arb::arb(r)),
     |r| Self::StorageLimits(Arb::arb(r)),

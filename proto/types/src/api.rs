@@ -6,6 +6,7 @@ mod audit;
 pub(crate) mod backend;
 pub(crate) mod custody;
 mod error;
+pub(crate) mod forks;
 pub(crate) mod homes;
 pub(crate) mod join_preview;
 mod member;

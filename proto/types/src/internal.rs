@@ -2,6 +2,7 @@
 
 pub use crate::api::backend::PUT_OFF_MAX;
 pub use crate::api::custody::BackendClaim;
+pub use crate::api::forks::{VolumeFork, VolumeForks};
 pub use crate::api::homes::Homes;
 pub use crate::api::join_preview::{JoinPreview, PreviewRequest};
 pub use crate::api::mirror::{MIRROR_CHECK_EVERY_MS, MirrorReport};

@@ -1,13 +1,15 @@
-//! Finds the shards that were moved or re-encoded after the backup from which the cluster was restored.
+//! Finds the shards that were moved or re-encoded after the backup from which the cluster was restored, and
+//! those that the losing side of a takeover has pushed.
 //!
 //! ```text
 //! keys of a backend -> a shard that its record does not name, while the record's own shards are missing
 //!     -> the same stripe on other backends: SwapShard
 //!     -> too few of them, and another stripe of the same object: ReplaceStripe
+//! keys of a backend -> a stripe without a record or a tombstone: NoteUnknownStripes
 //! ```
 //!
 //! No key of a volume is needed, so this covers the records that only retained states have. Each backend is searched
-//! once, when its agent has connected. Only keys are listed; headers are read only for shards that have moved.
+//! once, when its agent has connected. Only keys are listed; headers are read only for moved and unknown shards.
 
 use super::leader_memory::LeaderMemory;
 use crate::node::consensus::Consensus;
@@ -24,7 +26,7 @@ use qsfs_shards::ShardClients;
 use qsfs_shards::scan::{locate, stripe_of};
 use qsfs_shards::stripes::assemble_one;
 use qsfs_zstor::codec::Stripe;
-use qsfs_zstor::id::BackendId;
+use qsfs_zstor::id::{BackendId, ShardHash};
 use qsfs_zstor::piece::PieceKey;
 use qsfs_zstor::record::{EncodingRecord, ShardState};
 use std::collections::BTreeSet;
@@ -35,13 +37,15 @@ use std::time::Duration;
 const LOOK_EVERY: Duration = Duration::from_secs(2);
 /// Pauses after the search of a backend has failed.
 const RETRY_PAUSES: Backoff = Backoff::new(Duration::from_secs(10), Duration::from_secs(120));
+/// The number of headers that are read at once, and of stripes in one command.
+const UNKNOWN_AT_ONCE: usize = 64;
 
 type SearchFailure = Box<dyn std::error::Error + Send + Sync>;
 
 /// The time of a restore in seconds since the epoch, and the backends that were searched since.
 type Searched = (u64, BTreeSet<BackendId>);
 
-/// The task that searches. It works only while this node leads a cluster that was restored recently.
+/// The task that searches. It works only while this node leads a cluster that was restored or taken over.
 pub(crate) struct ShardSearch {
     pub(crate) consensus: Consensus,
     pub(crate) memory: Arc<LeaderMemory>,
@@ -87,15 +91,14 @@ impl ShardSearch {
     fn unsearched(&self, searched: &mut Searched) -> Option<Vec<BackendId>> {
         let machine = self.consensus.machine();
         let restored_s = machine.read(|state| state.restarted_at_s()).ok()?;
-        if restored_s == 0
-            || self
-                .consensus
-                .witnessed_time()
-                .age_ms(restored_s.saturating_mul(1_000))
-                >= RESTORED_GRACE_MS
-        {
+        if restored_s == 0 {
             return None;
         }
+        let age_ms = self
+            .consensus
+            .witnessed_time()
+            .age_ms(restored_s.saturating_mul(1_000));
+        let may_have_fork = machine.read(|state| state.unsearched_backends()).ok()?;
         if searched.0 != restored_s {
             *searched = (restored_s, BTreeSet::new());
         }
@@ -106,7 +109,11 @@ impl ShardSearch {
         backends
             .retain(|backend| backend.verdict == Verdict::Up && backend.intent != Intent::Retire);
         let ids = backends.iter().map(|backend| backend.id);
-        Some(ids.filter(|id| !searched.1.contains(id)).collect())
+        let is_due = |id: &BackendId| {
+            (age_ms < RESTORED_GRACE_MS && !searched.1.contains(id))
+                || may_have_fork.iter().any(|one| one.id == *id)
+        };
+        Some(ids.filter(is_due).collect())
     }
 
     async fn search(&self, backend: BackendId) -> Result<(), SearchFailure> {
@@ -121,6 +128,11 @@ impl ShardSearch {
             clients: ShardClients::new(&backends, &admin)?.in_class(Class::Background),
             backends: backends.iter().map(|backend| backend.id).collect(),
         };
+        let unsearched = self
+            .consensus
+            .machine()
+            .read(|state| state.unsearched_backends())?;
+        let may_have_fork = unsearched.iter().any(|one| one.id == backend);
         let mut cursor = None;
         while let Some(page) = search
             .clients
@@ -132,10 +144,21 @@ impl ShardSearch {
                 .entries
                 .iter()
                 .filter_map(|entry| PieceKey::from_bytes(&entry.key));
-            for key in keys.filter(|key| key.piece == 0).collect::<Vec<_>>() {
-                search.check(backend, key).await?;
+            let keys: Vec<_> = keys.filter(|key| key.piece == 0).collect();
+            for key in &keys {
+                search.check(backend, *key).await?;
+            }
+            for keys in keys.chunks(UNKNOWN_AT_ONCE).filter(|_| may_have_fork) {
+                search.note_unknown(backend, keys).await?;
             }
             cursor = Some(page.cursor);
+        }
+        if may_have_fork
+            && !search
+                .commit(Command::NoteUnknownStripes(Vec::new(), Some(backend)))
+                .await
+        {
+            return Err("the end of the search was not committed".into());
         }
         Ok(())
     }
@@ -145,6 +168,59 @@ impl BackendSearch<'_> {
     fn record(&self, key: PieceKey) -> Result<Option<EncodingRecord>, SearchFailure> {
         let machine = self.consensus.machine();
         Ok(machine.read(|state| state.record(key.volume, key.datafile))?)
+    }
+
+    /// Tells the state about those of these first pieces whose stripes it does not know.
+    async fn note_unknown(
+        &self,
+        backend: BackendId,
+        keys: &[PieceKey],
+    ) -> Result<(), SearchFailure> {
+        let mut unknown = Vec::new();
+        for key in keys {
+            let known = self
+                .consensus
+                .machine()
+                .read(|state| state.known_stripes(key.volume, key.datafile))?;
+            unknown.extend(
+                known
+                    .iter()
+                    .all(|record| record.salt != key.salt)
+                    .then_some(*key),
+            );
+        }
+        let stripes = join_all(
+            unknown
+                .iter()
+                .map(|key| stripe_of(&self.clients, backend, *key)),
+        )
+        .await;
+        // A backend that has stopped answering must not pass for one with damaged headers.
+        self.clients.client(backend)?;
+        let mut records = Vec::new();
+        for (key, stripe) in unknown.iter().zip(stripes) {
+            let Some(stripe) = stripe else { continue };
+            let shards = stripe.layout().geometry().total();
+            let mut record = stripe.record(
+                &vec![ShardHash::from_bytes([0; 32]); shards],
+                &vec![backend; shards],
+            )?;
+            for (_, shard) in (0..)
+                .zip(&mut record.shards)
+                .filter(|(index, _)| *index != key.shard)
+            {
+                shard.state = ShardState::Missing;
+            }
+            records.push(record);
+        }
+        match records.is_empty()
+            || self
+                .commit(Command::NoteUnknownStripes(records, None))
+                .await
+        {
+            true => Ok(()),
+            false => Err("the unknown stripes were not committed".into()),
+        }
     }
 
     /// Corrects the record of the shard that begins with this piece, if need be.

@@ -123,6 +123,22 @@ fn describe<K: Kv>(
         Mutation::FallBack { volume, .. } => {
             of_volume(Rollback, volume, "continued from the safe state".to_owned())
         }
+        Mutation::SettleFork {
+            volume,
+            journal,
+            discard,
+        } => {
+            let what = if *discard {
+                "discarded"
+            } else {
+                "found nothing lost in"
+            };
+            of_volume(
+                Retention,
+                volume,
+                format!("{what} the stranded state journal-{journal}"),
+            )
+        }
         Mutation::DiscardSetAside { volume } => of_volume(
             Retention,
             volume,

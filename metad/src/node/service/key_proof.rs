@@ -77,6 +77,7 @@ fn lease_use<'a>(
         | Mutation::ClaimStorage(_)
         | Mutation::SetHandover { .. }
         | Mutation::ReportMirror { .. }
+        | Mutation::SettleFork { .. }
         | Mutation::SetStranded { .. }
         | Mutation::ScheduleDrills { .. }
         | Mutation::RecordDrill { .. }

@@ -6,7 +6,7 @@ use crate::node::planning::leader_memory::{LeaderTerm, WriterReport};
 use crate::placement;
 use crate::state::command::Reply;
 use qsfs_metad_state::internal::volume_that_needs;
-use qsfs_proto::api::{Applied, Intent, MetadError, Mutation, RepairChange};
+use qsfs_proto::api::{Applied, Intent, MetadError, Mutation, RepairChange, Verdict};
 use qsfs_proto::identity::PeerIdentity;
 use qsfs_proto::server::{CallError, RequestId};
 use qsfs_zstor::id::{AgentId, BackendId, DatafileId, Epoch, VolumeId};
@@ -177,6 +177,7 @@ fn describe(mutation: &Mutation) -> (&'static str, Ids<'_>) {
         Mutation::FenceClients { .. } => ("fence_clients", Ids::default()),
         Mutation::ControlRepairs(_) => ("control_repairs", Ids::default()),
         Mutation::SetRetention { volume, .. } => ("set_retention", of_volume(volume)),
+        Mutation::SettleFork { volume, .. } => ("settle_fork", of_volume(volume)),
         Mutation::FallBack { volume, .. } => ("fall_back", of_volume(volume)),
         Mutation::DiscardSetAside { volume } => ("discard_set_aside", of_volume(volume)),
         Mutation::RollBack { volume, .. } => ("roll_back", of_volume(volume)),
@@ -340,7 +341,19 @@ impl Service {
         // A new leader may not have applied the newest segments yet.
         self.consensus.barrier().await?;
         let now_ms = self.consensus.now_ms();
+        if self
+            .read(|state| state.backend(*backend))?
+            .is_some_and(|found| found.verdict < Verdict::Down)
+        {
+            self.check_nothing_stranded(*backend)?;
+        }
         let needing = self.memory.with_term(|term| {
+            if !term.index.is_complete() {
+                return Err(MetadError::Busy(
+                    "the leader is still finding out which copies are needed".into(),
+                )
+                .into());
+            }
             self.read(|state| volume_that_needs(state, &mut term.index, *backend, now_ms))
         });
         if let Some(name) = needing.transpose()?.flatten() {
@@ -359,6 +372,28 @@ impl Service {
             .map(|volume| volume.name.to_string())
             .collect();
         Err(MetadError::Invalid(qsfs_proto::status::holds_tails(backend.0, &names)).into())
+    }
+
+    /// No drain moves stranded data, because no record has it.
+    fn check_nothing_stranded(&self, backend: BackendId) -> Result<(), CallError> {
+        if self
+            .read(|state| state.unsearched_backends())?
+            .iter()
+            .any(|one| one.id == backend)
+        {
+            return Err(MetadError::Busy(format!(
+                "backend {backend} is being searched for stranded data"
+            ))
+            .into());
+        }
+        let mut forks = self.read(|state| state.forks())?.into_iter();
+        if forks.any(|fork| fork.stranded_journal().is_some() && fork.backends.contains(&backend)) {
+            let text = format!(
+                "backend {backend} has stranded data; export and discard it first, as `qsfs status` says"
+            );
+            return Err(MetadError::Invalid(text).into());
+        }
+        Ok(())
     }
 
     /// Refuses to take a lease from its holder before this leader has waited long enough, which the state cannot know

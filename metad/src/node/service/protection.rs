@@ -111,6 +111,7 @@ fn danger<K: Kv>(state: &State<K>, mutation: &Mutation) -> Result<Option<&'stati
         | Mutation::SetLabelSecret { .. }
         | Mutation::ScheduleDrills { .. }
         | Mutation::RecordDrill { .. }
+        | Mutation::SettleFork { .. }
         | Mutation::RequestSnapshot { .. }
         | Mutation::ReportMirror { .. }
         | Mutation::SetStranded { .. } => (false, ""),

@@ -7,6 +7,7 @@ use async_trait::async_trait;
 use qsfs_proto::api::{AuditEvent, MetadError, RetainedState, Retention, Verdict, VolumeTail};
 use qsfs_proto::client::PAGE_MAX;
 use qsfs_proto::identity::PeerIdentity;
+use qsfs_proto::internal::VolumeForks;
 use qsfs_proto::server::{CallError, RecordPage, RetentionService};
 use qsfs_zstor::id::{DatafileId, Stream, VolumeId};
 use qsfs_zstor::record::EncodingRecord;
@@ -51,6 +52,18 @@ impl RetentionService for Service {
             });
         }
         Ok(tail)
+    }
+
+    fn forks(&self, volume: VolumeId) -> Result<VolumeForks, CallError> {
+        self.read(|state| state.volume_forks(volume))
+    }
+
+    fn stored_stripes(
+        &self,
+        volume: VolumeId,
+        datafiles: &[DatafileId],
+    ) -> Result<Vec<EncodingRecord>, CallError> {
+        self.read(|state| state.stored_stripes(volume, datafiles))
     }
 
     fn history(&self, volume: VolumeId, after: u64) -> Result<Vec<RetainedState>, CallError> {

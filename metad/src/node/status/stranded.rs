@@ -1,10 +1,14 @@
-//! The finding about stranded changes: changes that a former writer has and that the volume may lack.
+//! The findings about stranded changes: those of a former writer or of a takeover's losing side, which the volume may lack.
 
+use crate::state::State;
+use crate::state::kv::{Kv, KvError};
 use crate::state::stranded::StrandedReport;
-use qsfs_proto::api::Volume;
+use qsfs_proto::api::{Verdict, Volume};
+use qsfs_proto::clock::format_utc;
 use qsfs_proto::status::{Finding, FindingKind, SharedMountStatus, StatusVerdict};
 use qsfs_proto::units;
 use qsfs_zstor::id::Epoch;
+use std::collections::BTreeSet;
 
 /// `mounts` are the running shared mounts of the volume.
 pub(super) fn find(
@@ -45,4 +49,62 @@ pub(super) fn find(
         text,
     );
     report.is_stranded(volume).then_some(found)
+}
+
+/// Reports what the losing side of a takeover has pushed, and the search for it.
+pub(super) fn find_in_forks<K: Kv>(state: &State<K>) -> Result<Vec<Finding>, KvError> {
+    let mut found = Vec::new();
+    for fork in state.forks()? {
+        let Some(journal) = fork.stranded_journal() else {
+            continue;
+        };
+        let (name, what) = match state.volume(fork.volume)? {
+            Some(volume) => (
+                volume.name.to_string(),
+                format!("{} may lack changes", volume.name),
+            ),
+            None => (
+                fork.volume.to_string(),
+                "a volume that this cluster does not have has files".to_owned(),
+            ),
+        };
+        let holding = state
+            .backends()?
+            .into_iter()
+            .filter(|backend| fork.backends.contains(&backend.id));
+        let locations: BTreeSet<_> = holding
+            .map(|backend| backend.location.to_string())
+            .collect();
+        let text = format!(
+            "{what} that the losing side of a takeover has pushed after {} (state journal-{journal}). They are on the \
+             disks at {}, and are not repaired. `qsfs cache export --kit KIT --to DIR` gets them back. Older files free \
+             no space until `qsfs cache discard --volume {name}`",
+            format_utc(fork.copy_ms),
+            Vec::from_iter(locations).join(" and ")
+        );
+        found.push(Finding::new(
+            FindingKind::DataStranded,
+            name,
+            StatusVerdict::Warning,
+            text,
+        ));
+    }
+    let searched = state
+        .unsearched_backends()?
+        .into_iter()
+        .filter(|backend| backend.verdict == Verdict::Up);
+    let ids: Vec<_> = searched.map(|backend| backend.id.to_string()).collect();
+    if !ids.is_empty() {
+        let text = format!(
+            "these backends may have changes that the last takeover has left behind: {}",
+            ids.join(", ")
+        );
+        found.push(Finding::new(
+            FindingKind::SearchingDisks,
+            "backends",
+            StatusVerdict::Warning,
+            text,
+        ));
+    }
+    Ok(found)
 }

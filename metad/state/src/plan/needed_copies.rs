@@ -25,7 +25,7 @@ pub(super) enum CopyNeed {
     /// Its datafile belongs to the safe state or to the present.
     SafeState,
     /// A repair is about to take it back. Deleting it would only make room for the same bytes. The only version that
-    /// a set-aside state has of a datafile is kept as firmly.
+    /// a set-aside state has of a datafile is kept as firmly, and so is what stranded data builds on.
     Always,
 }
 
@@ -88,6 +88,13 @@ pub(super) fn need_for<K: Kv>(
 ) -> Result<CopyNeed, KvError> {
     let sites = index.sites();
     let name = (place.volume, place.datafile);
+    let record = state.record(place.volume, place.datafile)?;
+    if record.is_none()
+        && let Some(backend) = index.backends().find(|backend| backend.id == place.backend)
+        && state.is_needed_by_fork(&tombstone.record, backend, index.backends())?
+    {
+        return Ok(CopyNeed::Always);
+    }
     let (Some(volume), Some(backend)) = (index.volume(place.volume), sites.backend(place.backend))
     else {
         return Ok(CopyNeed::None);
@@ -95,7 +102,7 @@ pub(super) fn need_for<K: Kv>(
     let kept = StripeCopies::of_tombstone_with_damaged(tombstone, sites);
     let helps_after =
         |loss: &NamedLoss| !loss.hits(backend) && kept.are_readable_after(loss, |_| true);
-    let Some(record) = state.record(place.volume, place.datafile)? else {
+    let Some(record) = record else {
         let found = index.found_states.get(&volume.id);
         return Ok(
             match index

@@ -31,7 +31,7 @@ pub use crate::compat::command::*;
 /// renewed without an entry.
 /// Level 13: a cluster can have a main location.
 /// Level 14: copiers report on mirrors.
-/// Level 15: volumes have push logs, and a takeover can fall back to an earlier state.
+/// Level 15: volumes have push logs, and a takeover can fall back to an earlier state and keeps its losing side.
 /// A sole voter can undo a jump of its clock, and the leader decides when audit events expire.
 pub const FEATURE_LEVEL: u32 = 15;
 
@@ -133,6 +133,9 @@ pub enum Command {
     /// Notes that the second home knows of the rollbacks of a volume up to this epoch.
     #[doc(hidden)]
     ConfirmRollback(VolumeId, Epoch),
+    /// Notes stripes that a search after a takeover has found, and the backend whose search has ended with them.
+    #[doc(hidden)]
+    NoteUnknownStripes(Vec<EncodingRecord>, Option<BackendId>),
 }
 
 impl Command {
@@ -146,6 +149,7 @@ impl Command {
             Self::Mutation(Mutation::ControlRepairs(RepairChange::SetAbsence { .. })) => 9,
             Self::SetTimeBack(_) => 10,
             Self::UndoTimeJump(_) | Self::ExpireAuditEvents(_) => 15,
+            Self::NoteUnknownStripes(..) | Self::Mutation(Mutation::SettleFork { .. }) => 15,
             Self::Mutation(Mutation::ClaimBackend(_)) => 12,
             Self::Mutation(Mutation::SetMainLocation { .. }) => 13,
             Self::Mutation(Mutation::ReportMirror { .. }) => 14,

@@ -92,7 +92,9 @@ impl<K: Kv> State<K> {
                 }
             }
         }
+        let volumes = self.kept_volumes()?;
         self.restart_cluster(now_s, drawn, |id: MetadId| MemberRow { id, ..survivor })?;
+        super::forks::begin(self, &volumes)?;
         for (volume, tail) in kept {
             self.put_row(tails::key(volume), &tail);
         }

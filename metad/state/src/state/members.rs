@@ -133,6 +133,7 @@ impl<K: Kv> State<K> {
         let above = newest.map_or(0, |epoch| epoch + EPOCH_GAP);
         let began_s = now_s.max(self.restarted_at_s()? + 1).max(above);
         self.put_restarted_at_s(began_s);
+        super::forks::search_again(self)?;
         for volume in &kept {
             self.forget_tail_before(volume.id, Epoch(began_s))?;
         }

@@ -122,6 +122,7 @@ pub(super) fn commit<K: Kv>(
             }
             None => {
                 state.add(record)?;
+                super::forks::note_committed(state, record)?;
                 entry.added.push((record.datafile, record.plain_bytes));
             }
         }

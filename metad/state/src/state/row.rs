@@ -91,6 +91,8 @@ pub enum Table {
     Mirror = b'M',
     /// `volume id -> PushLog`, and `volume, position -> PushEntry`.
     PushLog = b'p',
+    /// `volume, datafile, salt -> EncodingRecord`: what the losing side of a takeover has pushed.
+    StrandedStripe = b's',
 }
 
 /// A key under construction.

@@ -3,6 +3,7 @@
 
 mod audit;
 mod cases;
+mod forks;
 mod model;
 mod removed_volumes;
 mod retention;

@@ -436,6 +436,15 @@ pub enum Mutation {
         /// The volume that has such states.
         volume: VolumeId,
     },
+    /// Stop keeping what the losing side of a takeover has pushed.
+    SettleFork {
+        /// The volume, which the winning side need not know.
+        volume: VolumeId,
+        /// The newest journal of that history. If a newer one has been found since, nothing changes.
+        journal: DatafileId,
+        /// Whether its owner gives the data up. Otherwise a client has found that the volume has all its changes.
+        discard: bool,
+    },
 }
 
 /// Result of a [`Mutation`] that was applied.

@@ -172,6 +172,8 @@ impl Target {
             };
             Mutation::ReportMirror { .. } => Harmless,
                 Mutation::ReportMirror { volume, report: Default::default(), forget: true };
+            Mutation::SettleFork { .. } => Harmless,
+                Mutation::SettleFork { volume, journal: DatafileId(1), discard: true };
             Mutation::SetStranded { .. } => Harmless, Mutation::SetStranded { volume, client, data: None };
             Mutation::CreateToken { role: Role::Client, .. } => Hits,
                 Mutation::CreateToken { hash, role: Role::Client, ttl_ms: 60_000 };
@@ -230,6 +232,8 @@ impl Target {
             Query::Volumes => Hits, Query::Volumes;
             Query::Records { .. } => Hits, Query::Records { volume, datafiles: vec![datafile] };
             Query::ReleasedRecord { .. } => Hits, Query::ReleasedRecord { volume, datafile };
+            Query::Forks(_) => Hits, Query::Forks(volume);
+            Query::StoredStripes { .. } => Hits, Query::StoredStripes { volume, datafiles: vec![datafile] };
             Query::SetAsideTail { .. } => Hits, Query::SetAsideTail { volume, state: None };
             Query::Tombstones { .. } => Hits,
                 Query::Tombstones { volume, datafile, backend: self.backend.id, shard: 0 };

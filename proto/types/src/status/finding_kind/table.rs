@@ -362,10 +362,10 @@ findings! {
     DataStranded {
         name: "DATA_STRANDED",
         section: Data,
-        meaning: "A former writer has changes that were neither pushed nor in the tail, so the volume may lack them.",
+        meaning: "A former writer, or the home that has lost a takeover, has changes that the volume may lack.",
         advice: "If nobody has written the volume since, mount it on that machine again. Otherwise run `qsfs cache \
-            export --state-dir DIR --to TARGET` there, or give the changes up with `qsfs cache discard --state-dir DIR \
-            --apply`. If the machine is gone for good, run `qsfs cache discard --volume NAME --client ID --apply`.",
+            export --state-dir DIR --to TARGET` there, and then `qsfs cache discard --state-dir DIR --apply`. Changes \
+            that are on the backends can be exported with the kit on any machine. See \"Stranded data\" in the manual.",
     }
     MetadRenewing {
         name: "METAD_RENEWING",
@@ -466,6 +466,13 @@ findings! {
             Followers and mirrors lack its changes, and a new writer refuses to mount.",
         advice: "Mount that disk and restart its agent, or run `qsfs sync` on the machine that wrote the changes. If \
             both are lost, mount the volume once with `--discard-tail`, which gives the changes up.",
+    }
+    SearchingDisks {
+        name: "SEARCHING_DISKS",
+        section: Data,
+        meaning: "After a takeover, each backend is searched once for changes that the volume lacks. Until then, its \
+            home frees no space of older files.",
+        advice: "Wait. If the finding stays for hours, check in the log of the leader that it reaches that agent.",
     }
     TwoClusters {
         name: "TWO_CLUSTERS",

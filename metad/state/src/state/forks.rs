@@ -1,0 +1,508 @@
+//! Keeps what the losing side of a takeover has pushed, until its owner discards it.
+//!
+//! ```text
+//! takeover: a fork for each volume -> the leader searches each backend for unknown stripes
+//!     -> a journal among them: stranded -> settled, because it is discarded or the volume has its changes
+//!     -> all backends are searched: the stripes are deleted or forgotten
+//! ```
+//!
+//! Stranded stripes get no tombstones before a discard, because their writer may still commit them to a volume that
+//! nobody else has continued. The label of the cluster carries the forks, and a restore repeats the search.
+
+use super::kv::{Kv, KvError, RowKey, prefix_end};
+use super::row::{Key, PAGE_ROWS, Table, decode};
+use super::settings::single;
+use super::tombstones::{self, Tombstone};
+use super::{ApplyCommandError, State};
+use qsfs_types::api::{Applied, Backend, Head, Intent, MetadError, Verdict, Volume};
+use qsfs_types::internal::{VolumeFork, VolumeForks};
+use qsfs_zstor::id::{BackendId, DatafileId, Epoch, Stream, VolumeId};
+use qsfs_zstor::record::{EncodingRecord, ShardState};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+
+/// Beyond this number, the oldest fork of a volume that has nothing stranded is forgotten.
+const FORKS_MAX: usize = 8;
+/// The tail that a takeover continues fills at most so many journals, unless the link was far behind.
+const SUCCESSORS_MAX: usize = 2;
+/// How long these journals stay after the last search, so that a returning mount can compare its own with them.
+const SUCCESSORS_KEPT_MS: u64 = 3_600_000;
+
+/// Sorts the journals of one history from the oldest to the newest.
+type JournalAge = (Epoch, DatafileId);
+
+/// The last takeover, and how far the search for its losing side has come.
+#[derive(Debug, Serialize, Deserialize)]
+struct ForkSearch {
+    epoch: Epoch,
+    /// The log time of the copy from which the takeover began.
+    copy_ms: u64,
+    searched: BTreeSet<BackendId>,
+    searched_ms: u64,
+}
+
+/// One takeover, as it concerns one volume.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Fork {
+    /// The volume, which may be unknown to the winning side.
+    pub volume: VolumeId,
+    epoch: Epoch,
+    /// The log time of the copy from which the takeover began.
+    pub copy_ms: u64,
+    former_epoch: Epoch,
+    head: Head,
+    successors: Vec<DatafileId>,
+    /// The newest journal of the losing side.
+    newest: JournalAge,
+    /// The journals up to this one need no longer be kept.
+    settled: JournalAge,
+    is_discarded: bool,
+    /// The backends with stripes of the losing side.
+    pub backends: BTreeSet<BackendId>,
+}
+
+impl Fork {
+    fn new(volume: VolumeId, search: &ForkSearch) -> Self {
+        Self {
+            volume,
+            epoch: search.epoch,
+            copy_ms: search.copy_ms,
+            former_epoch: Epoch(0),
+            head: Head::default(),
+            successors: Vec::new(),
+            newest: JournalAge::default(),
+            settled: JournalAge::default(),
+            is_discarded: false,
+            backends: BTreeSet::new(),
+        }
+    }
+
+    /// The newest stranded journal, if there is one.
+    pub fn stranded_journal(&self) -> Option<DatafileId> {
+        (self.newest > self.settled).then_some(self.newest.1)
+    }
+
+    fn is_stranded(&self) -> bool {
+        self.stranded_journal().is_some()
+    }
+
+    fn has_epoch(&self, record: &EncodingRecord) -> bool {
+        (self.former_epoch..self.epoch).contains(&record.epoch)
+    }
+
+    fn key(&self) -> RowKey {
+        single(&format!("fork-{}-{:020}", self.volume, self.epoch.0))
+    }
+}
+
+fn search_key() -> RowKey {
+    single("search-for-forks")
+}
+
+fn stripes_key(volume: VolumeId) -> Key {
+    Key::of(Table::StrandedStripe).bytes(volume.as_bytes())
+}
+
+fn stripe_key(record: &EncodingRecord) -> RowKey {
+    stripes_key(record.volume)
+        .number(record.datafile.0)
+        .bytes(record.salt.as_bytes())
+        .done()
+}
+
+const fn age(record: &EncodingRecord) -> JournalAge {
+    (record.epoch, record.datafile)
+}
+
+fn stored_places(record: &EncodingRecord) -> impl Iterator<Item = (BackendId, u32)> {
+    let stored = record
+        .shards
+        .iter()
+        .zip(0..)
+        .filter(|(shard, _)| shard.state == ShardState::Stored);
+    stored.map(|(shard, index)| (shard.backend, index))
+}
+
+/// Notes a takeover that has just started the cluster again. `volumes` are as they were before.
+pub(super) fn begin<K: Kv>(state: &mut State<K>, volumes: &[Volume]) -> Result<(), KvError> {
+    let search = ForkSearch {
+        epoch: Epoch(state.restarted_at_s()?),
+        copy_ms: state.log_time_ms()?,
+        searched: BTreeSet::new(),
+        searched_ms: 0,
+    };
+    for volume in volumes {
+        let forks = state.forks_of(volume.id)?;
+        if forks.len() >= FORKS_MAX
+            && let Some(oldest) = forks.iter().find(|fork| !fork.is_stranded())
+        {
+            remove_stripes(state, oldest, search.copy_ms)?;
+            state.delete(oldest.key());
+        }
+        let fork = Fork {
+            former_epoch: volume.epoch,
+            head: volume.head,
+            ..Fork::new(volume.id, &search)
+        };
+        state.put_row(fork.key(), &fork);
+    }
+    state.put_row(search_key(), &search);
+    Ok(())
+}
+
+/// A restored state may lack the stripes that were found.
+pub(super) fn search_again<K: Kv>(state: &mut State<K>) -> Result<(), KvError> {
+    if let Some(mut search) = state.row::<ForkSearch>(&search_key())? {
+        search.searched.clear();
+        state.put_row(search_key(), &search);
+    }
+    Ok(())
+}
+
+/// Notes the unknown stripes of a backend. Their hashes are zero, and only the shards that were found are stored.
+pub(super) fn note_found<K: Kv>(
+    state: &mut State<K>,
+    stripes: &[EncodingRecord],
+    searched: Option<BackendId>,
+    now_ms: u64,
+) -> Result<(), KvError> {
+    let Some(mut search) = state.row::<ForkSearch>(&search_key())? else {
+        return Ok(());
+    };
+    for found in stripes {
+        note_stripe(state, &search, found)?;
+    }
+    if let Some(backend) = searched {
+        search.searched.insert(backend);
+        search.searched_ms = now_ms;
+        state.put_row(search_key(), &search);
+        remove_settled(state, now_ms)?;
+    }
+    Ok(())
+}
+
+fn note_stripe<K: Kv>(
+    state: &mut State<K>,
+    search: &ForkSearch,
+    found: &EncodingRecord,
+) -> Result<(), KvError> {
+    let mut forks = state.forks_of(found.volume)?;
+    // Backups of the metadata are stored like a volume with the id of the cluster.
+    let is_backup = state
+        .cluster()?
+        .is_some_and(|cluster| cluster.id.as_bytes() == found.volume.as_bytes());
+    if forks.is_empty() && !is_backup && state.kept_volume(found.volume)?.is_none() {
+        forks.push(Fork::new(found.volume, search));
+    }
+    let Some(mut fork) = forks.into_iter().find(|fork| fork.has_epoch(found)) else {
+        return Ok(());
+    };
+    let known = state.known_stripes(found.volume, found.datafile)?;
+    if found.stream == Stream::Meta {
+        if age(found) <= (fork.former_epoch, fork.head.datafile) {
+            return Ok(());
+        }
+        fork.newest = fork.newest.max(age(found));
+        if known
+            .iter()
+            .any(|known| (known.stream, known.plain_bytes) == (found.stream, found.plain_bytes))
+        {
+            fork.settled = fork.settled.max(age(found));
+        }
+    }
+    // Otherwise it is only another encoding of a datafile that both sides have.
+    if known.iter().all(|known| known.epoch != found.epoch) {
+        let mut stripe = state
+            .row(&stripe_key(found))?
+            .unwrap_or_else(|| found.clone());
+        for (shard, new) in stripe.shards.iter_mut().zip(&found.shards) {
+            if new.state == ShardState::Stored {
+                shard.clone_from(new);
+                fork.backends.insert(new.backend);
+            }
+        }
+        state.put_row(stripe_key(found), &stripe);
+    }
+    state.put_row(fork.key(), &fork);
+    Ok(())
+}
+
+/// Notes a committed record. A journal of the losing side shows that the volume continues that history.
+pub(super) fn note_committed<K: Kv>(
+    state: &mut State<K>,
+    record: &EncodingRecord,
+) -> Result<(), KvError> {
+    if record.stream != Stream::Meta || !state.has_forks()? {
+        return Ok(());
+    }
+    let found = state.stranded_stripes(record.volume, record.datafile)?;
+    for mut fork in state.forks_of(record.volume)? {
+        let mut same = found
+            .iter()
+            .chain([record])
+            .filter(|one| one.plain_bytes == record.plain_bytes);
+        match same.find(|one| fork.has_epoch(one)) {
+            Some(journal) => fork.settled = fork.settled.max(age(journal)),
+            None if fork.successors.len() < SUCCESSORS_MAX => fork.successors.push(record.datafile),
+            None => continue,
+        }
+        state.put_row(fork.key(), &fork);
+    }
+    Ok(())
+}
+
+/// Ends the finding about the history that ends with `journal`. Without `discard`, its stripes are left to the scrubs.
+pub(super) fn settle<K: Kv>(
+    state: &mut State<K>,
+    (volume, journal): (VolumeId, DatafileId),
+    discard: bool,
+    now_ms: u64,
+) -> Result<Applied, ApplyCommandError> {
+    let Some(mut fork) = state
+        .forks_of(volume)?
+        .into_iter()
+        .find(|fork| fork.newest.1 == journal)
+    else {
+        let text = "that stranded data; more of it may have been found, so export it again";
+        return Err(MetadError::NotFound(text.into()).into());
+    };
+    fork.settled = fork.settled.max(fork.newest);
+    fork.is_discarded = discard;
+    state.put_row(fork.key(), &fork);
+    remove_settled(state, now_ms)?;
+    Ok(Applied::Done)
+}
+
+/// A backend that is not searched yet may have a newer journal, which needs the stripes of the earlier ones.
+fn remove_settled<K: Kv>(state: &mut State<K>, now_ms: u64) -> Result<(), KvError> {
+    state.changed_keys().tombstones = true;
+    if state.unsearched_backends()?.is_empty() {
+        for fork in state.forks()?.iter().filter(|fork| !fork.is_stranded()) {
+            remove_stripes(state, fork, now_ms)?;
+        }
+    }
+    Ok(())
+}
+
+fn remove_stripes<K: Kv>(state: &mut State<K>, fork: &Fork, now_ms: u64) -> Result<(), KvError> {
+    // Whoever may write a volume may discard, so retention must cover these stripes too.
+    let grace_ms = state
+        .settings()?
+        .tombstone_grace_ms
+        .max(state.retain_ms(fork.volume)?);
+    let mut backends = state.backends()?;
+    backends.retain(|backend| backend.intent != Intent::Retire);
+    let stripes: Vec<EncodingRecord> = state.rows(&stripes_key(fork.volume).done())?;
+    for stripe in stripes.iter().filter(|stripe| fork.has_epoch(stripe)) {
+        state.delete(stripe_key(stripe));
+        let is_known = state
+            .known_stripes(stripe.volume, stripe.datafile)?
+            .iter()
+            .any(|known| known.epoch == stripe.epoch);
+        let places: Vec<_> = stored_places(stripe)
+            .filter(|(id, _)| backends.iter().any(|backend| backend.id == *id))
+            .collect();
+        if fork.is_discarded && !is_known && !places.is_empty() {
+            tombstones::add_tombstone(state, stripe, places, now_ms.saturating_add(grace_ms))?;
+        }
+    }
+    Ok(())
+}
+
+/// Returns the record of a tombstone, with the backends that still have its shards.
+fn kept_record(tombstone: &Tombstone) -> EncodingRecord {
+    let mut record = tombstone.record.clone();
+    for (backend, index) in tombstone.kept_copies() {
+        let shard = &mut record.shards[index as usize];
+        if !tombstone
+            .kept_copies()
+            .any(|kept| kept == (shard.backend, index))
+        {
+            shard.backend = backend;
+        }
+    }
+    record
+}
+
+impl<K: Kv> State<K> {
+    pub(super) fn has_forks(&self) -> Result<bool, KvError> {
+        self.has(&search_key())
+    }
+
+    /// The forks of all volumes.
+    #[doc(hidden)]
+    pub fn forks(&self) -> Result<Vec<Fork>, KvError> {
+        self.rows(&single("fork-"))
+    }
+
+    fn forks_of(&self, volume: VolumeId) -> Result<Vec<Fork>, KvError> {
+        self.rows(&single(&format!("fork-{volume}-")))
+    }
+
+    /// The backends that may hold a history which the last takeover has left behind, and which is not known yet.
+    #[doc(hidden)]
+    pub fn unsearched_backends(&self) -> Result<Vec<Backend>, KvError> {
+        let Some(search) = self.row::<ForkSearch>(&search_key())? else {
+            return Ok(Vec::new());
+        };
+        let mut backends = self.backends()?;
+        backends.retain(|backend| {
+            backend.intent != Intent::Retire && !search.searched.contains(&backend.id)
+        });
+        Ok(backends)
+    }
+
+    /// Whether the losing side of a takeover may need this released datafile on `backend`, which is one of `all`.
+    pub(crate) fn is_needed_by_fork<'a>(
+        &self,
+        record: &EncodingRecord,
+        backend: &Backend,
+        mut all: impl Iterator<Item = &'a Backend>,
+    ) -> Result<bool, KvError> {
+        let Some(search) = self.row::<ForkSearch>(&search_key())? else {
+            return Ok(false);
+        };
+        let forks = self.forks_of(record.volume)?;
+        let is_successor = |fork: &Fork| fork.successors.contains(&record.datafile);
+        let concerned: Vec<_> = forks
+            .iter()
+            .filter(|fork| record.epoch < fork.epoch || is_successor(fork))
+            .collect();
+        if concerned.is_empty() || concerned.iter().any(|fork| fork.is_stranded()) {
+            return Ok(!concerned.is_empty());
+        }
+        let is_unsearched = |other: &Backend| {
+            other.intent != Intent::Retire && !search.searched.contains(&other.id)
+        };
+        if forks.iter().any(is_successor) {
+            return Ok(all.any(is_unsearched)
+                || self.log_time_ms()? < search.searched_ms + SUCCESSORS_KEPT_MS);
+        }
+        // The journals may be on another disk of the returning home. The other homes need their space meanwhile.
+        Ok(all.any(|other| {
+            is_unsearched(other)
+                && other.location == backend.location
+                && other.verdict < Verdict::Lost
+        }))
+    }
+
+    fn stranded_stripes(
+        &self,
+        volume: VolumeId,
+        datafile: DatafileId,
+    ) -> Result<Vec<EncodingRecord>, KvError> {
+        self.rows(&stripes_key(volume).number(datafile.0).done())
+    }
+
+    /// The stripes of a datafile that agents must keep for the losing side of a takeover.
+    #[doc(hidden)]
+    pub fn kept_stranded_stripes(
+        &self,
+        volume: VolumeId,
+        datafile: DatafileId,
+    ) -> Result<Vec<EncodingRecord>, KvError> {
+        let mut stripes = self.stranded_stripes(volume, datafile)?;
+        if !stripes.is_empty() && self.unsearched_backends()?.is_empty() {
+            let forks = self.forks_of(volume)?;
+            stripes.retain(|stripe| {
+                forks
+                    .iter()
+                    .any(|fork| fork.is_stranded() && fork.has_epoch(stripe))
+            });
+        }
+        Ok(stripes)
+    }
+
+    /// The record of a datafile, and those of its tombstones.
+    #[doc(hidden)]
+    pub fn known_stripes(
+        &self,
+        volume: VolumeId,
+        datafile: DatafileId,
+    ) -> Result<Vec<EncodingRecord>, KvError> {
+        let mut stripes = Vec::from_iter(self.record(volume, datafile)?);
+        stripes.extend(
+            self.tombstones_of_datafile(volume, datafile)?
+                .iter()
+                .map(kept_record),
+        );
+        Ok(stripes)
+    }
+
+    /// The known and the stranded stripes of these datafiles.
+    #[doc(hidden)]
+    pub fn stored_stripes(
+        &self,
+        volume: VolumeId,
+        datafiles: &[DatafileId],
+    ) -> Result<Vec<EncodingRecord>, KvError> {
+        let mut stripes = Vec::new();
+        for datafile in datafiles {
+            stripes.extend(self.known_stripes(volume, *datafile)?);
+            stripes.extend(self.stranded_stripes(volume, *datafile)?);
+        }
+        Ok(stripes)
+    }
+
+    /// Returns the meta datafiles with these ids from a table whose keys begin with the volume and the datafile.
+    fn journals_in<T: DeserializeOwned>(
+        &self,
+        (table, volume): (Table, VolumeId),
+        (first, last): (DatafileId, DatafileId),
+        record_of: fn(T) -> EncodingRecord,
+    ) -> Result<BTreeSet<JournalAge>, KvError> {
+        let key = |id: DatafileId| Key::of(table).bytes(volume.as_bytes()).number(id.0).done();
+        let mut from = key(first);
+        let mut journals = BTreeSet::new();
+        loop {
+            let page = self.range(&from, &prefix_end(&key(last)), PAGE_ROWS)?;
+            for (key, value) in &page {
+                let record = record_of(decode(key, value)?);
+                journals.extend((record.stream == Stream::Meta).then(|| age(&record)));
+            }
+            match page.last() {
+                Some((last, _)) if page.len() == PAGE_ROWS => from = super::kv::after(last),
+                _ => return Ok(journals),
+            }
+        }
+    }
+
+    /// What a client needs to read the stranded histories of a volume.
+    #[doc(hidden)]
+    pub fn volume_forks(&self, volume: VolumeId) -> Result<VolumeForks, KvError> {
+        let mut forks = Vec::new();
+        for fork in self.forks_of(volume)? {
+            let mut common = BTreeSet::new();
+            let mut stranded = BTreeSet::new();
+            if fork.is_stranded() {
+                let chain = (fork.head.recover_from, fork.head.datafile);
+                common = self.journals_in((Table::Record, volume), chain, |record| record)?;
+                common.extend(self.journals_in(
+                    (Table::Tombstone, volume),
+                    chain,
+                    |row: Tombstone| row.record,
+                )?);
+                let all = (DatafileId(0), DatafileId(u64::MAX));
+                stranded =
+                    self.journals_in((Table::StrandedStripe, volume), all, |record| record)?;
+                stranded.retain(|(epoch, _)| (fork.former_epoch..fork.epoch).contains(epoch));
+                stranded.insert(fork.newest);
+            }
+            forks.push(VolumeFork {
+                epoch: fork.epoch,
+                former_epoch: fork.former_epoch,
+                head: fork.head.datafile,
+                common: common.into_iter().map(|(_, id)| id).collect(),
+                stranded: stranded.into_iter().map(|(_, id)| id).collect(),
+                is_continued: self.volume(volume)?.is_some()
+                    && self.retention(volume)?.rollback_epoch < fork.epoch,
+                successors: fork.successors,
+            });
+        }
+        Ok(VolumeForks {
+            forks,
+            unsearched: self.unsearched_backends()?.len() as u64,
+        })
+    }
+}

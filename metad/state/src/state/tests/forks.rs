@@ -1,0 +1,181 @@
+//! What the losing side of a takeover has pushed. It is at `loc1`, which has the backends 1 and 2.
+
+use super::cases::{commit, head};
+use super::*;
+use qsfs_types::api::MetadError;
+use qsfs_zstor::id::VolumeId;
+
+const TAKEOVER: Epoch = Epoch(1_797_000_000);
+
+fn whole(datafile: u64, stream: Stream) -> EncodingRecord {
+    record(datafile, stream, &[1, 2, 3, 4])
+}
+
+/// Both sides have the datafile 9 and the journal 10. The backends of the winner are searched.
+fn taken_over() -> MemoryCluster {
+    let mut cluster = MemoryCluster::new();
+    let epoch = cluster.acquire(1, false).unwrap();
+    let common = vec![whole(9, Stream::Data), whole(10, Stream::Meta)];
+    cluster.mutate(commit(epoch, common, head(10, 10))).unwrap();
+    let mut state = State::new(&cluster.kv);
+    let survivor = state.members().unwrap().remove(0);
+    state.take_over(TAKEOVER.0, 0, survivor).unwrap();
+    let (batch, _) = state.into_changes();
+    cluster.kv.commit(batch);
+    search(&mut cluster, 3, &[]);
+    search(&mut cluster, 4, &[]);
+    cluster
+}
+
+fn search(cluster: &mut MemoryCluster, backend: u64, stripes: &[EncodingRecord]) {
+    let mut found = stripes.to_vec();
+    for shard in found.iter_mut().flat_map(|stripe| &mut stripe.shards) {
+        if shard.backend.0 != backend {
+            shard.state = ShardState::Missing;
+        }
+    }
+    cluster
+        .internal(Command::NoteUnknownStripes(found, Some(BackendId(backend))))
+        .unwrap();
+}
+
+fn stranded(cluster: &MemoryCluster) -> Vec<u64> {
+    let forks = cluster.state().forks().unwrap();
+    forks
+        .iter()
+        .filter_map(|fork| Some(fork.stranded_journal()?.0))
+        .collect()
+}
+
+fn settle(cluster: &mut MemoryCluster, journal: u64, discard: bool) -> Result<Applied, MetadError> {
+    cluster.mutate(Mutation::SettleFork {
+        volume: VOLUME,
+        journal: DatafileId(journal),
+        discard,
+    })
+}
+
+/// The backends that would keep the common datafile after its release.
+fn keeping(cluster: &MemoryCluster) -> Vec<u64> {
+    let state = cluster.state();
+    let all = state.backends().unwrap();
+    let keeps = |one: &&_| {
+        state
+            .is_needed_by_fork(&whole(9, Stream::Data), one, all.iter())
+            .unwrap()
+    };
+    all.iter().filter(keeps).map(|one| one.id.0).collect()
+}
+
+fn deletions(cluster: &MemoryCluster) -> usize {
+    cluster
+        .state()
+        .tombstones_due(BackendId(1), 100)
+        .unwrap()
+        .len()
+}
+
+#[test]
+fn a_returning_home_deletes_nothing_until_it_is_searched_and_its_work_is_discarded() {
+    let mut cluster = taken_over();
+    search(&mut cluster, 1, &[whole(11, Stream::Data)]);
+    assert_eq!(
+        (stranded(&cluster), keeping(&cluster)),
+        (vec![], vec![1, 2])
+    );
+    search(
+        &mut cluster,
+        2,
+        &[whole(11, Stream::Data), whole(12, Stream::Meta)],
+    );
+    assert_eq!(
+        (stranded(&cluster), keeping(&cluster)),
+        (vec![12], vec![1, 2, 3, 4])
+    );
+    let fork = cluster
+        .state()
+        .volume_forks(VOLUME)
+        .unwrap()
+        .forks
+        .remove(0);
+    assert_eq!(
+        (fork.common, fork.stranded),
+        (vec![DatafileId(10)], vec![DatafileId(12)])
+    );
+    assert_eq!(
+        cluster
+            .state()
+            .kept_stranded_stripes(VOLUME, DatafileId(11))
+            .unwrap()
+            .len(),
+        1
+    );
+    assert_eq!(deletions(&cluster), 0);
+
+    settle(&mut cluster, 12, true).unwrap();
+    assert_eq!(
+        (stranded(&cluster), keeping(&cluster), deletions(&cluster)),
+        (vec![], vec![], 1)
+    );
+}
+
+#[test]
+fn a_discard_takes_nothing_from_a_newer_journal_on_a_disk_that_returns_later() {
+    let mut cluster = taken_over();
+    search(&mut cluster, 1, &[whole(12, Stream::Meta)]);
+    settle(&mut cluster, 12, true).unwrap();
+    search(&mut cluster, 2, &[whole(14, Stream::Meta)]);
+    assert!(settle(&mut cluster, 12, true).is_err());
+    assert_eq!((stranded(&cluster), deletions(&cluster)), (vec![14], 0));
+}
+
+#[test]
+fn old_orphans_and_running_pushes_of_the_winner_are_not_stranded() {
+    let mut cluster = taken_over();
+    let running = EncodingRecord {
+        epoch: TAKEOVER.next(),
+        ..whole(500, Stream::Meta)
+    };
+    for backend in [1, 2] {
+        search(
+            &mut cluster,
+            backend,
+            &[whole(8, Stream::Meta), running.clone()],
+        );
+    }
+    assert_eq!((stranded(&cluster), keeping(&cluster)), (vec![], vec![]));
+}
+
+#[test]
+fn a_history_that_its_writer_commits_again_is_not_stranded_and_never_deleted() {
+    let mut cluster = taken_over();
+    let pushed = [whole(11, Stream::Data), whole(12, Stream::Meta)];
+    for backend in [1, 2] {
+        search(&mut cluster, backend, &pushed);
+    }
+    let epoch = cluster.acquire(1, true).unwrap();
+    cluster
+        .mutate(commit(epoch, pushed.to_vec(), head(12, 10)))
+        .unwrap();
+    assert_eq!(stranded(&cluster), [0; 0]);
+    settle(&mut cluster, 12, true).unwrap();
+    assert_eq!(deletions(&cluster), 0);
+}
+
+#[test]
+fn a_volume_that_only_the_losing_side_has_is_stranded() {
+    let mut cluster = taken_over();
+    let volume = VolumeId::from_bytes([77; 16]);
+    search(
+        &mut cluster,
+        1,
+        &[EncodingRecord {
+            volume,
+            ..whole(2, Stream::Meta)
+        }],
+    );
+    assert_eq!(
+        cluster.state().volume_forks(volume).unwrap().forks[0].stranded,
+        [DatafileId(2)]
+    );
+}

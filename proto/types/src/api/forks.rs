@@ -1,0 +1,31 @@
+//! The history that the losing side of a takeover has pushed.
+
+use qsfs_zstor::id::{DatafileId, Epoch};
+
+/// The place at which a takeover has continued a volume, and what the losing side has pushed after it.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct VolumeFork {
+    /// The epoch that the takeover began, which identifies the fork.
+    pub epoch: Epoch,
+    /// The epoch that the volume had before.
+    pub former_epoch: Epoch,
+    /// The newest journal that both sides have, or 0 if there is none.
+    pub head: DatafileId,
+    /// The checkpoint and the journals that lead to `head`. It is empty unless something is stranded.
+    pub common: Vec<DatafileId>,
+    /// The journals and checkpoints that only the losing side has, the newest last. It is empty once they are settled.
+    pub stranded: Vec<DatafileId>,
+    /// The first journals of the winning side. They begin with what it has taken from the tail.
+    pub successors: Vec<DatafileId>,
+    /// Whether the volume still exists, and has not gone back to an earlier state since.
+    pub is_continued: bool,
+}
+
+/// The forks of one volume.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct VolumeForks {
+    /// The oldest comes first.
+    pub forks: Vec<VolumeFork>,
+    /// The number of backends that were not searched since the last takeover, and may hold more.
+    pub unsearched: u64,
+}
