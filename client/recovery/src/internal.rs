@@ -12,6 +12,8 @@ pub use crate::extract::plan::list_path;
 pub use crate::extract::report::{ExtractReport, FileFault, FileProblem, escaped};
 pub use crate::extract::work_dir::ExtractDir;
 pub use crate::extract::{ExtractProgress, extract};
+pub use crate::forks::ForkReader;
+pub use crate::forks::check::ForkCheck;
 pub use crate::fsck::progress::FsckProgress;
 pub use crate::local_file::publish;
 pub use crate::salvage::meta_file::UnusableMeta;

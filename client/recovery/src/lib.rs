@@ -5,6 +5,7 @@
 //! | `disks` | `qsfs mount --from` | reads a volume from the directories of its backends, or from a mirror |
 //! | [`drill`] | `qsfs drill` | compares a volume that was mounted from its kit with the live one, on a schedule |
 //! | `extract` | `qsfs extract` | copies the files of such a volume to an ordinary directory |
+//! | `forks` | `qsfs cache export` | reads what the losing side of a takeover has pushed |
 //! | [`fsck`] | `qsfs fsck` | checks the shards, journals and namespace of a volume |
 //! | [`plan`] | `qsfs recover` | decides with which records the metadata service is rebuilt, and what is missing |
 //! | [`salvage`] | `qsfs recover` | finds the newest complete state and the retained states of one volume |
@@ -21,6 +22,7 @@ mod compat;
 mod disks;
 pub mod drill;
 mod extract;
+mod forks;
 pub mod fsck;
 #[doc(hidden)]
 pub mod internal;

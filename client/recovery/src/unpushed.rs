@@ -28,7 +28,7 @@ use qsfs_fs::filesystem::Caller;
 use qsfs_fs::filesystem::{FileSystem, FileSystemOptions};
 use qsfs_fs::namespace::{Attributes, Namespace};
 use qsfs_volume::error::MountError;
-use qsfs_volume::recover::replay::{MetaDatafile, load_checkpoint, visit};
+use qsfs_volume::recover::replay::{MetaDatafile, checkpoint_in, load_checkpoint, visit};
 use qsfs_volume::store::append::KIND_RECORD;
 use qsfs_volume::store::layout::{DatafileName, Stage, StateDir};
 use qsfs_volume::store::open::names_in;
@@ -58,8 +58,10 @@ pub struct Unpushed {
     pub changed: Vec<ChangedFile>,
     /// Journals that could not be read completely. Their changes are missing.
     pub damage: Vec<String>,
+    lacks_earlier_changes: bool,
     filesystem: Arc<FileSystem>,
-    source: Arc<ContentSource>,
+    /// `None` if the changes come from the backends.
+    source: Option<Arc<ContentSource>>,
 }
 
 impl Unpushed {
@@ -83,6 +85,11 @@ impl Unpushed {
         let mut damage = Vec::new();
         let namespace = rebuild(media, &metas(|_| true), scratch, &mut damage)?;
         let unpushed = metas(|name| name.stage != Stage::Pushed);
+        let lacks_earlier_changes = kept.aside
+            && metas(|name| name.stage == Stage::Pushed).is_empty()
+            && unpushed
+                .first()
+                .is_some_and(|first| matches!(checkpoint_in(media, first), Ok(Some(_))));
         let source = ContentSource::new(Arc::clone(media), state, &kept, &names)?;
         let mut changes = JournalChanges::default();
         for meta in &unpushed {
@@ -113,14 +120,39 @@ impl Unpushed {
                 options,
                 Caller::current(),
             )?),
-            source,
+            lacks_earlier_changes,
+            source: Some(source),
         })
+    }
+
+    pub(crate) const fn of_filesystem(
+        kept: UnpushedEpoch,
+        changed: Vec<ChangedFile>,
+        damage: Vec<String>,
+        filesystem: Arc<FileSystem>,
+    ) -> Self {
+        Self {
+            kept,
+            changed,
+            damage,
+            filesystem,
+            lacks_earlier_changes: false,
+            source: None,
+        }
+    }
+
+    /// Whether a checkpoint has replaced journals that the volume lacks, so that their files are not listed.
+    #[doc(hidden)]
+    pub const fn lacks_earlier_changes(&self) -> bool {
+        self.lacks_earlier_changes
     }
 
     /// Sets the source of the contents that exist only on the backends. Without this call, those contents cannot be
     /// read.
     pub fn set_remote(&self, remote: Remote) {
-        self.source.set_remote(remote);
+        if let Some(source) = &self.source {
+            source.set_remote(remote);
+        }
     }
 }
 

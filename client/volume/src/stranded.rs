@@ -40,7 +40,9 @@ pub(crate) fn describe(dir: &StateDir, epoch: Epoch, kept_aside: bool) -> Strand
     }
 }
 
-pub(crate) fn is_exported(dir: &StateDir, epoch: Epoch) -> bool {
+/// Whether the unpushed changes of an epoch are no longer reported.
+#[doc(hidden)]
+pub fn is_exported(dir: &StateDir, epoch: Epoch) -> bool {
     export_note(dir, epoch).exists()
 }
 

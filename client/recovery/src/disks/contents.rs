@@ -12,6 +12,7 @@ use bytes::Bytes;
 use futures::future::{BoxFuture, FutureExt};
 use parking_lot::Mutex;
 use qsfs_fs::store_api::{Capacity, DataExtent, Store, StoreError};
+use qsfs_proto::client::MetadClient;
 use qsfs_shards::ShardClients;
 use qsfs_shards::internal::ObjectReader;
 use qsfs_shards::stripes::FoundStripe;
@@ -30,7 +31,7 @@ const OPEN_DATAFILES_MAX: usize = 16;
 
 /// Tells which version of a datafile a state means. Only releases that counted their ids can have left two.
 #[derive(Debug, Default)]
-pub(super) struct CountedUses {
+pub(crate) struct CountedUses {
     /// The epoch of the checkpoint, which is the epoch of all datafiles that no journal names.
     pub(super) checkpoint: Epoch,
     /// For each datafile, the epoch of the last journal that names it, and one of its extents.
@@ -86,9 +87,42 @@ impl DiskContents {
     }
 }
 
+/// Who knows the stripes of a datafile.
+pub(crate) enum StripeCatalog {
+    Disks(Arc<PieceIndex>),
+    Metad(Box<MetadClient>),
+}
+
+impl StripeCatalog {
+    /// The stripes that are known to have enough pieces come first.
+    async fn stripes_of(
+        &self,
+        volume: VolumeId,
+        datafile: DatafileId,
+    ) -> Result<Vec<EncodingRecord>, String> {
+        match self {
+            Self::Disks(index) => {
+                let mut stripes = index
+                    .stripes_of(volume, datafile)
+                    .map_err(|error| error.to_string())?;
+                if stripes.len() > 1 {
+                    stripes.sort_by_cached_key(|stripe| {
+                        !index.has_enough_of(stripe).is_ok_and(|enough| enough)
+                    });
+                }
+                Ok(stripes.iter().map(record_of).collect())
+            }
+            Self::Metad(client) => client
+                .stored_stripes(volume, &[datafile])
+                .await
+                .map_err(|error| error.to_string()),
+        }
+    }
+}
+
 /// The stripes on the disks.
-pub(super) struct StripeSource {
-    index: Arc<PieceIndex>,
+pub(crate) struct StripeSource {
+    catalog: StripeCatalog,
     clients: ShardClients,
     volume: VolumeId,
     key: VolumeKey,
@@ -101,8 +135,7 @@ impl DatafileSource for StripeSource {
     /// Reads from the first stripe that has all of the range.
     async fn read(&self, datafile: DatafileId, range: Range<u64>) -> Result<Bytes, String> {
         let open = self.open(datafile);
-        let stripes = open.get_or_try_init(|| self.find_stripes(datafile)).await;
-        let stripes = stripes.map_err(|error| error.to_string())?;
+        let stripes = open.get_or_try_init(|| self.find_stripes(datafile)).await?;
         let mut reason = "these disks have none of its pieces".to_owned();
         for OpenStripe { record, reader } in stripes {
             if record.plain_bytes < range.end {
@@ -124,9 +157,13 @@ impl DatafileSource for StripeSource {
     }
 
     fn stored_bytes(&self, datafile: DatafileId) -> Result<u64, ScratchError> {
+        // Without an index, only a read tells what is missing.
+        let StripeCatalog::Disks(index) = &self.catalog else {
+            return Ok(u64::MAX);
+        };
         let mut bytes = 0;
-        for stripe in self.index.stripes_of(self.volume, datafile)? {
-            if self.index.has_enough_of(&stripe)? {
+        for stripe in index.stripes_of(self.volume, datafile)? {
+            if index.has_enough_of(&stripe)? {
                 bytes = bytes.max(stripe.plain_bytes());
             }
         }
@@ -140,9 +177,23 @@ impl StripeSource {
         (volume, key): (VolumeId, &VolumeKey),
         uses: CountedUses,
     ) -> Self {
+        Self::of_catalog(
+            StripeCatalog::Disks(Arc::clone(index)),
+            index.clients(),
+            (volume, key),
+            uses,
+        )
+    }
+
+    pub(crate) fn of_catalog(
+        catalog: StripeCatalog,
+        clients: ShardClients,
+        (volume, key): (VolumeId, &VolumeKey),
+        uses: CountedUses,
+    ) -> Self {
         Self {
-            index: Arc::clone(index),
-            clients: index.clients(),
+            catalog,
+            clients,
             volume,
             key: key.clone(),
             uses,
@@ -161,35 +212,32 @@ impl StripeSource {
     }
 
     /// Returns the stripes with the contents that the state means, those with enough pieces first.
-    async fn find_stripes(&self, datafile: DatafileId) -> Result<Vec<OpenStripe>, ScratchError> {
-        let mut stripes = self.index.stripes_of(self.volume, datafile)?;
-        stripes.retain(|stripe| stripe.ids().stream == Stream::Data);
+    async fn find_stripes(&self, datafile: DatafileId) -> Result<Vec<OpenStripe>, String> {
+        let mut stripes = self.catalog.stripes_of(self.volume, datafile).await?;
+        stripes.retain(|stripe| stripe.stream == Stream::Data);
         if datafile <= COUNTED_ID_MAX {
             let epoch = self.epoch_of(datafile, &stripes).await;
-            stripes.retain(|stripe| Some(stripe.ids().epoch) == epoch);
+            stripes.retain(|stripe| Some(stripe.epoch) == epoch);
         }
-        if stripes.len() > 1 {
-            stripes.sort_by_cached_key(|stripe| {
-                !self.index.has_enough_of(stripe).is_ok_and(|enough| enough)
-            });
-        }
-        let open = |stripe| OpenStripe {
-            record: record_of(stripe),
+        let open = |record| OpenStripe {
+            record,
             reader: OnceCell::new(),
         };
-        Ok(stripes.iter().map(open).collect())
+        Ok(stripes.into_iter().map(open).collect())
     }
 
     /// Returns the epoch whose version of a datafile with a counted id fits the journal.
-    async fn epoch_of(&self, datafile: DatafileId, stripes: &[Stripe]) -> Option<Epoch> {
-        let found = |stripe: &Stripe| FoundStripe {
-            stripe: *stripe,
-            record: Some(record_of(stripe)),
-            readable: true,
-            complete: 0,
-            contradicting: Vec::new(),
+    async fn epoch_of(&self, datafile: DatafileId, stripes: &[EncodingRecord]) -> Option<Epoch> {
+        let found = |record: &EncodingRecord| {
+            Some(FoundStripe {
+                stripe: Stripe::of(record).ok()?,
+                record: Some(record.clone()),
+                readable: true,
+                complete: 0,
+                contradicting: Vec::new(),
+            })
         };
-        let mut versions: Vec<_> = stripes.iter().map(found).collect();
+        let mut versions: Vec<_> = stripes.iter().filter_map(found).collect();
         versions.sort_by_key(|version| Reverse(version.stripe.ids().epoch));
         let used = match self.uses.named.get(&datafile) {
             Some((epoch, extent)) => (*epoch, Some(*extent)),

@@ -17,9 +17,9 @@ use qsfs_fs::namespace::Namespace;
 use qsfs_shards::ShardClients;
 use qsfs_volume::recover::replay::{MetaDatafile, visit};
 use qsfs_volume::store::append::KIND_RECORD;
-use qsfs_zstor::codec::Stripe;
 use qsfs_zstor::id::{DatafileId, Epoch, VolumeId};
 use qsfs_zstor::key::VolumeKey;
+use qsfs_zstor::record::EncodingRecord;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -63,19 +63,19 @@ const fn name_of(span: &MetaSpan) -> MetaName {
 }
 
 /// The journals of a state.
-pub(super) struct ChosenChain {
+pub(crate) struct ChosenChain {
     /// The checkpoint or first journal, and the journals after it.
-    pub(super) spans: Vec<MetaSpan>,
+    pub(crate) spans: Vec<MetaSpan>,
     /// Set if newer journals are left out.
-    pub(super) newer: Option<StateRemark>,
+    pub(crate) newer: Option<StateRemark>,
 }
 
 /// The meta datafiles of one volume, and what was fetched of them.
-pub(super) struct JournalSearch {
+pub(crate) struct JournalSearch {
     clients: ShardClients,
     key: VolumeKey,
     scratch: PathBuf,
-    stripes: BTreeMap<MetaName, Vec<Stripe>>,
+    stripes: BTreeMap<MetaName, Vec<EncodingRecord>>,
     fetched: BTreeMap<MetaName, Result<FetchedMeta, UnusableMeta>>,
 }
 
@@ -86,18 +86,31 @@ impl JournalSearch {
         key: &VolumeKey,
         scratch: &Path,
     ) -> Result<Self, DiskError> {
+        let stripes = index.meta_stripes(volume)?.iter().map(record_of).collect();
+        Ok(Self::of_stripes(index.clients(), stripes, key, scratch))
+    }
+
+    pub(crate) fn of_stripes(
+        clients: ShardClients,
+        records: Vec<EncodingRecord>,
+        key: &VolumeKey,
+        scratch: &Path,
+    ) -> Self {
         let mut stripes = BTreeMap::<_, Vec<_>>::new();
-        for stripe in index.meta_stripes(volume)? {
-            let name = (stripe.ids().datafile, stripe.ids().epoch);
-            stripes.entry(name).or_default().push(stripe);
+        for record in records {
+            let name = (record.datafile, record.epoch);
+            stripes
+                .entry(name)
+                .or_insert_with(|| Vec::with_capacity(1))
+                .push(record);
         }
-        Ok(Self {
-            clients: index.clients(),
+        Self {
+            clients,
             key: key.clone(),
             scratch: scratch.to_owned(),
             stripes,
             fetched: BTreeMap::new(),
-        })
+        }
     }
 
     /// Whether the disks have a meta datafile of an earlier epoch.
@@ -118,7 +131,7 @@ impl JournalSearch {
     }
 
     /// Returns each span of a chain with its fetched file.
-    pub(super) fn files(&self, chain: &[MetaSpan]) -> Vec<(MetaSpan, MetaDatafile)> {
+    pub(crate) fn files(&self, chain: &[MetaSpan]) -> Vec<(MetaSpan, MetaDatafile)> {
         let with_file = |span: &MetaSpan| (*span, self.file(name_of(span)));
         chain.iter().map(with_file).collect()
     }
@@ -131,9 +144,8 @@ impl JournalSearch {
             return Ok(known.clone());
         }
         let mut outcome = Err(UnusableMeta::Incomplete);
-        for stripe in &self.stripes[&name] {
-            let record = record_of(stripe);
-            match meta_file::fetch(&self.clients, &self.key, &record, &self.file(name)).await? {
+        for record in &self.stripes[&name] {
+            match meta_file::fetch(&self.clients, &self.key, record, &self.file(name)).await? {
                 Err(UnusableMeta::Incomplete) => {}
                 other => outcome = other,
             }
@@ -194,7 +206,7 @@ impl JournalSearch {
     }
 
     /// Returns the newest chain that leads to the wanted state, or comes closest to it. It is empty if there is none.
-    pub(super) async fn choose(
+    pub(crate) async fn choose(
         &mut self,
         wanted: WantedState,
         label: &LabelFacts,

@@ -75,8 +75,8 @@ pub struct EndangeredFiles {
 }
 
 /// A namespace at the end of a chain and its tail.
-pub(super) struct ReplayedState {
-    pub(super) namespace: Namespace,
+pub(crate) struct ReplayedState {
+    pub(crate) namespace: Namespace,
     uses: CountedUses,
     data: TailData,
     tail: TailOutcome,
@@ -235,7 +235,7 @@ impl VolumeDisks {
 }
 
 /// Replays a checkpoint or first journal and the journals after it. A journal that does not fit ends the replay.
-pub(super) fn replay_chain(
+pub(crate) fn replay_chain(
     scratch: &Path,
     chain: Vec<(MetaSpan, MetaDatafile)>,
 ) -> Result<ReplayedState, DiskError> {
@@ -299,7 +299,7 @@ impl ReplayedState {
     }
 
     /// Puts a filesystem on top of the namespace and the source that `source_of` makes.
-    pub(super) fn finish(
+    pub(crate) fn finish(
         self,
         source_of: impl FnOnce(CountedUses) -> Box<dyn DatafileSource>,
         head: (DatafileId, Epoch),

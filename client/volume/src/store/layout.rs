@@ -199,7 +199,8 @@ impl StateDir {
     }
 
     /// Path of a directory that has a file for each epoch whose unpushed changes were exported.
-    pub(crate) fn exported(&self) -> PathBuf {
+    #[doc(hidden)]
+    pub fn exported(&self) -> PathBuf {
         self.root.join("exported")
     }
 

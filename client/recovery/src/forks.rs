@@ -1,0 +1,166 @@
+//! Reads what the losing side of a takeover has pushed, through the agents.
+//!
+//! metad lists the stripes of that history. It has no key, so only a client can tell which files differ from the state
+//! that both sides have in common, and whether anything was lost at all.
+
+pub(crate) mod check;
+mod differences;
+
+use crate::disks::DiskError;
+use crate::disks::contents::{StripeCatalog, StripeSource};
+use crate::disks::state::{ChosenChain, JournalSearch, LabelFacts, WantedState};
+use crate::disks::volume::replay_chain;
+use crate::unpushed::{Unpushed, UnpushedEpoch};
+use qsfs_proto::api::{MetadError, Mutation};
+use qsfs_proto::client::{MetadClient, Timing};
+use qsfs_proto::context::Context;
+use qsfs_proto::identity::{Identity, LiveIdentity};
+use qsfs_proto::internal::{VolumeFork, VolumeForks};
+use qsfs_shards::ShardClients;
+use qsfs_volume::error::MountError;
+use qsfs_volume::kit::RecoveryKit;
+use qsfs_zstor::id::{ClientId, DatafileId, Stream, VolumeId};
+use qsfs_zstor::key::VolumeKey;
+use qsfs_zstor::random::os_rng;
+use qsfs_zstor::record::EncodingRecord;
+use std::path::{Path, PathBuf};
+
+/// The number of datafiles whose stripes one request asks for.
+const PAGE_DATAFILES: usize = 128;
+
+/// The access to the forks of one volume, which need not be known to the winning side.
+pub struct ForkReader {
+    client: MetadClient,
+    identity: Identity,
+    volume: VolumeId,
+    key: VolumeKey,
+}
+
+impl ForkReader {
+    /// Connects to nothing yet. Must be called within a Tokio runtime.
+    pub fn new(context: &Context, kit: &RecoveryKit) -> Result<Self, MetadError> {
+        let identity = match kit.identity.supersedes(context.identity()) {
+            true => kit.identity.clone(),
+            false => context.identity().clone(),
+        };
+        let own = ClientId::random(&mut os_rng());
+        Ok(Self {
+            client: context.client_with(&LiveIdentity::from(&identity), own, Timing::default())?,
+            identity,
+            volume: kit.volume_id,
+            key: kit.key.clone(),
+        })
+    }
+
+    /// Asks metad for the forks.
+    pub async fn forks(&self) -> Result<VolumeForks, MetadError> {
+        self.client.forks(self.volume).await
+    }
+
+    async fn settle(&self, journal: DatafileId) -> Result<(), MetadError> {
+        let settle = Mutation::SettleFork {
+            volume: self.volume,
+            journal,
+            discard: false,
+        };
+        self.client.mutate(settle).await.map(drop)
+    }
+
+    async fn shard_clients(&self) -> Result<ShardClients, MountError> {
+        let backends = self
+            .client
+            .backends()
+            .await
+            .map_err(MountError::metad("list the backends"))?;
+        ShardClients::new(&backends, &self.identity)
+            .map_err(|error| MountError::Identity(error.to_string()))
+    }
+
+    async fn meta_stripes(
+        &self,
+        datafiles: &[DatafileId],
+    ) -> Result<Vec<EncodingRecord>, MountError> {
+        let mut stripes = Vec::new();
+        for page in datafiles.chunks(PAGE_DATAFILES) {
+            let found = self.client.stored_stripes(self.volume, page).await;
+            stripes.extend(found.map_err(MountError::metad("look up the journals"))?);
+        }
+        stripes.retain(|stripe| stripe.stream == Stream::Meta);
+        Ok(stripes)
+    }
+
+    /// Finds the files of a stranded history that differ from the common state. `scratch` must be an empty private
+    /// directory, and must exist for as long as the result is used. Blocks.
+    pub async fn load(&self, fork: &VolumeFork, scratch: &Path) -> Result<Unpushed, DiskError> {
+        let mut stripes = self
+            .meta_stripes(&[&fork.common[..], &fork.stranded].concat())
+            .await?;
+        stripes.retain(|stripe| stripe.epoch < fork.epoch);
+        let epoch = stripes
+            .iter()
+            .map(|stripe| stripe.epoch)
+            .max()
+            .unwrap_or(fork.former_epoch);
+        let mut search =
+            JournalSearch::of_stripes(self.shard_clients().await?, stripes, &self.key, scratch);
+        let label = LabelFacts::default();
+        let ChosenChain { spans, newer } = search.choose(WantedState::Newest, &label).await?;
+        let mut damage = Vec::from_iter(newer.as_ref().map(ToString::to_string));
+        if damage.is_empty()
+            && spans
+                .iter()
+                .all(|span| Some(&span.id) != fork.stranded.last())
+        {
+            damage.push("the disks with its newest journal have not returned".to_owned());
+        }
+        let common = match search
+            .choose(WantedState::Journal(fork.head, fork.former_epoch), &label)
+            .await
+        {
+            Err(DiskError::NoSuchState) => Vec::new(),
+            chosen => chosen?.spans,
+        };
+        if common.is_empty() && !spans.is_empty() && fork.head != DatafileId(0) {
+            tracing::warn!(
+                "the state from before the takeover cannot be read, so all files count as changed"
+            );
+        }
+        let common_dir = scratch.join("common");
+        std::fs::create_dir(&common_dir).map_err(DiskError::io("create", &common_dir))?;
+        let common = replay_chain(&common_dir, search.files(&common))?;
+        let catalog = StripeCatalog::Metad(Box::new(self.client.clone()));
+        let clients = self.shard_clients().await?;
+        let losing = replay_chain(scratch, search.files(&spans))?.finish(
+            |uses| {
+                Box::new(StripeSource::of_catalog(
+                    catalog,
+                    clients,
+                    (self.volume, &self.key),
+                    uses,
+                ))
+            },
+            (fork.head, epoch),
+            Vec::new(),
+            true,
+        )?;
+        damage.extend(
+            losing
+                .remarks
+                .iter()
+                .filter(|remark| remark.is_loss())
+                .map(ToString::to_string),
+        );
+        let changed = differences::find(losing.filesystem.namespace(), &common.namespace)?;
+        let kept = UnpushedEpoch {
+            epoch,
+            dir: PathBuf::new(),
+            aside: true,
+        };
+        Ok(Unpushed::of_filesystem(
+            kept,
+            changed,
+            damage,
+            losing.filesystem,
+        ))
+    }
+}
