@@ -2,6 +2,7 @@
 
 mod export;
 pub(crate) mod fenced_data;
+pub(crate) mod forks;
 pub(crate) mod pins;
 mod stranded;
 mod write_behind;
@@ -42,10 +43,9 @@ pub(crate) enum CacheCommand {
         /// The pinned path, which need not exist any more
         path: PathBuf,
     },
-    /// List files that could not be pushed before another client took over the volume, or copy them to a
-    /// directory
+    /// List the files that a takeover has left stranded, or copy them to a directory
     Export(export::ExportArguments),
-    /// Give up changes that could not be pushed before another client took over the volume
+    /// Give up the changes that a takeover has left stranded
     Discard(stranded::DiscardArguments),
     /// Delete local copies of committed data, and drop the kernel's cached pages
     Evict {

@@ -416,6 +416,7 @@ async fn foreground(
         }
     };
     let drills = tokio::spawn(crate::drill::schedule::run(options.clone()));
+    let fork_check = tokio::spawn(crate::cache::forks::check(options.clone()));
     let shutdown = shutdown_signals::stop_on_signals(options.end_at_once.clone())?;
     let more = RunOptions {
         cache_max_age: arguments.cache_max_age,
@@ -457,6 +458,7 @@ async fn foreground(
         return Ok(());
     };
     drills.abort();
+    fork_check.abort();
     // A mistyped name of a volume has no key either.
     if let (Some(MountError::NoKey { .. }), Some(check)) = (error.downcast_ref(), running_check)
         && let Ok(Ok(checked)) = tokio::time::timeout(NAME_CHECK_MAX, check).await

@@ -24,6 +24,16 @@ pub fn connect(
     Ok((ClusterConnection::without_file(context)?, kit))
 }
 
+/// Connects with a kit alone.
+#[doc(hidden)]
+pub fn connect_with(
+    kit: &RecoveryKit,
+    cluster: Option<&Path>,
+) -> anyhow::Result<ClusterConnection> {
+    let (context, _) = cluster_file::resolve_identity(cluster, Some(kit))?;
+    ClusterConnection::without_file(endpoints::with_known(context, Some(kit)))
+}
+
 /// Tells metad which stranded data a state directory has now. Does not connect if the directory has none and none was
 /// reported.
 pub async fn report(state: &StateDir, cluster: Option<&Path>) -> anyhow::Result<()> {

@@ -1,7 +1,7 @@
-//! `qsfs cache export`: list or copy the files that a mount could not push before another client took over the
-//! volume.
+//! `qsfs cache export`: list or copy stranded files. They come from a state directory, and from the backends if the
+//! losing side of a takeover has pushed them.
 
-use super::write_behind;
+use super::{forks, write_behind};
 use crate::exit::{self, CommandError};
 use crate::output::{TextTable, print, print_json};
 use crate::units;
@@ -9,6 +9,8 @@ use anyhow::{Context as _, bail};
 use clap::Args;
 use qsfs_disk::media::{DiskMedia, Media};
 use qsfs_proto::ErrorKind;
+use qsfs_proto::internal::VolumeFork;
+use qsfs_recovery::internal::ForkReader;
 use qsfs_recovery::unpushed::{
     ChangedFile, ExportConnection, Exported, Remote, Unpushed, UnpushedEpoch, kept_aside,
     kept_in_place,
@@ -16,10 +18,14 @@ use qsfs_recovery::unpushed::{
 use qsfs_volume::control::{Client, requests};
 use qsfs_volume::error::MountError;
 use qsfs_volume::internal::INCOMPLETE_SUFFIX;
+use qsfs_volume::kit::RecoveryKit;
 use qsfs_volume::state::{ClientFile, StateLock, lock};
 use qsfs_volume::store::layout::StateDir;
+use qsfs_zstor::id::DatafileId;
 use serde_json::{Value, json};
+use std::fs::Permissions;
 use std::io::Write;
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use tempfile::TempDir;
@@ -34,6 +40,9 @@ pub(crate) struct ExportArguments {
     /// State directory of a mount, which need not be mounted
     #[arg(long, value_name = "DIR", conflicts_with = "dir")]
     state_dir: Option<PathBuf>,
+    /// Recovery kit of the volume, instead of a mount; exports only what is on the backends
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["dir", "state_dir"])]
+    kit: Option<PathBuf>,
     /// Directory to copy the files to, with a subdirectory per epoch; existing files are never replaced
     #[arg(long, value_name = "DIR")]
     to: Option<PathBuf>,
@@ -45,11 +54,16 @@ pub(crate) struct ExportArguments {
 /// Unpushed changes of one epoch. Their namespace is loaded into the temporary directory.
 struct EpochExport {
     unpushed: Unpushed,
+    /// The newest journal, if the changes are on the backends.
+    journal: Option<DatafileId>,
     exported: Option<Exported>,
     _scratch: TempDir,
 }
 
 pub(crate) async fn run(arguments: &ExportArguments, cluster: Option<&Path>) -> anyhow::Result<()> {
+    if let Some(kit) = &arguments.kit {
+        return run_with_kit(arguments, kit, cluster).await;
+    }
     let state = match &arguments.state_dir {
         Some(dir) => StateDir::new(std::path::absolute(dir)?),
         None => {
@@ -61,13 +75,14 @@ pub(crate) async fn run(arguments: &ExportArguments, cluster: Option<&Path>) -> 
     let (kept, unmounted) = kept(&media, &state).await?;
     let mut found = Vec::new();
     for kept in kept {
-        let scratch = tempfile::tempdir().context("creating a temporary directory")?;
+        let scratch = private_scratch()?;
         let media = Arc::clone(&media);
         let state = state.clone();
         let names = scratch.path().to_owned();
         let load = move || anyhow::Ok(Unpushed::load(&media, &state, kept, &names)?);
         found.push(EpochExport {
             unpushed: tokio::task::spawn_blocking(load).await??,
+            journal: None,
             exported: None,
             _scratch: scratch,
         });
@@ -77,6 +92,7 @@ pub(crate) async fn run(arguments: &ExportArguments, cluster: Option<&Path>) -> 
         let unpushed = &found.unpushed;
         unpushed.kept.aside || !(unpushed.changed.is_empty() && unpushed.damage.is_empty())
     });
+    let mut found = with_pushed(found, &state, cluster).await?;
     let mut trees = Vec::new();
     if let Some(target) = &arguments.to {
         export(&mut found, &media, &state, target, cluster).await?;
@@ -100,7 +116,8 @@ pub(crate) async fn run(arguments: &ExportArguments, cluster: Option<&Path>) -> 
                     .collect::<String>()
             }
         };
-        show(&found, &write_behind, &state, arguments.to.as_deref())?;
+        let source = format!("--state-dir {}", state.root().display());
+        show(&found, &write_behind, &source, arguments.to.as_deref())?;
     }
     findings(&found)?;
     match trees
@@ -119,6 +136,134 @@ pub(crate) async fn run(arguments: &ExportArguments, cluster: Option<&Path>) -> 
     }
 }
 
+async fn run_with_kit(
+    arguments: &ExportArguments,
+    path: &Path,
+    cluster: Option<&Path>,
+) -> anyhow::Result<()> {
+    let kit = RecoveryKit::load(path)?;
+    let reader = ForkReader::new(
+        qsfs_admin::stranded::connect_with(&kit, cluster)?.context(),
+        &kit,
+    )?;
+    let mut found = load_pushed(&reader, &forks::stranded(&reader).await?).await?;
+    if let Some(target) = &arguments.to {
+        let target = create_target(target)?;
+        found.iter_mut().for_each(|found| found.write_to(&target));
+    }
+    match arguments.json {
+        true => print_json("unpushed", &found.iter().map(as_json).collect::<Vec<_>>())?,
+        false if found.is_empty() => {
+            print("nothing to export: the backends have no stranded data of this volume\n")?
+        }
+        false => show(
+            &found,
+            "",
+            &format!("--kit {}", path.display()),
+            arguments.to.as_deref(),
+        )?,
+    }
+    findings(&found)
+}
+
+async fn load_pushed(
+    reader: &ForkReader,
+    forks: &[VolumeFork],
+) -> anyhow::Result<Vec<EpochExport>> {
+    let mut found = Vec::new();
+    for fork in forks {
+        let scratch = private_scratch()?;
+        found.push(EpochExport {
+            unpushed: reader.load(fork, scratch.path()).await?,
+            journal: fork.stranded.last().copied(),
+            exported: None,
+            _scratch: scratch,
+        });
+    }
+    Ok(found)
+}
+
+/// It gets the names of the files in the clear.
+fn private_scratch() -> anyhow::Result<TempDir> {
+    let made = tempfile::Builder::new()
+        .permissions(Permissions::from_mode(0o700))
+        .tempdir();
+    made.context("creating a temporary directory")
+}
+
+/// Puts the changes on the backends before the `local` ones. Those of one writer are exported to one directory, so each
+/// file keeps only its newest version.
+async fn with_pushed(
+    mut local: Vec<EpochExport>,
+    state: &StateDir,
+    cluster: Option<&Path>,
+) -> anyhow::Result<Vec<EpochExport>> {
+    let asked = async {
+        let (connection, kit) = qsfs_admin::stranded::connect(state, cluster)?;
+        let reader = ForkReader::new(connection.context(), &kit)?;
+        anyhow::Ok((forks::stranded(&reader).await?, reader))
+    };
+    let mut found = match asked.await {
+        Ok((forks, reader)) => load_pushed(&reader, &forks).await?,
+        Err(error) => {
+            warn(&format!(
+                "stranded data on the backends is left out: {}",
+                exit::message(&error)
+            ));
+            Vec::new()
+        }
+    };
+    for EpochExport {
+        unpushed: pushed, ..
+    } in &mut found
+    {
+        for later in local
+            .iter()
+            .filter(|later| later.unpushed.kept.epoch == pushed.kept.epoch)
+        {
+            let later = &later.unpushed.changed;
+            pushed.changed.retain(|file| {
+                let same_path = later.binary_search_by(|other| other.path.cmp(&file.path));
+                same_path.map_or(true, |at| {
+                    later[at].attributes.ctime == file.attributes.ctime
+                })
+            });
+        }
+    }
+    for EpochExport { unpushed, .. } in &mut local {
+        if unpushed.lacks_earlier_changes() && found.is_empty() {
+            let text = "a checkpoint has replaced its earlier journals. Repeat this when its disks are back, or get \
+                        those files from them with `qsfs extract`";
+            unpushed.damage.push(text.to_owned());
+        }
+    }
+    found.append(&mut local);
+    Ok(found)
+}
+
+fn create_target(target: &Path) -> anyhow::Result<PathBuf> {
+    let made = std::fs::create_dir_all(target).and_then(|()| target.canonicalize());
+    made.with_context(|| format!("creating {}", target.display()))
+}
+
+impl EpochExport {
+    fn write_to(&mut self, target: &Path) {
+        let target = target.join(format!("epoch-{}", self.unpushed.kept.epoch));
+        let runtime = Handle::current();
+        self.exported = Some(tokio::task::block_in_place(|| {
+            self.unpushed.export(&target, &runtime)
+        }));
+    }
+
+    fn is_complete(&self) -> bool {
+        self.unpushed.damage.is_empty()
+            && self
+                .exported
+                .as_ref()
+                .is_some_and(|done| done.problems.is_empty())
+    }
+}
+
 fn describe_copy(tree: &Path) -> String {
     let bytes = units::bytes(write_behind::size_of_tree(tree).bytes);
     format!(
@@ -134,16 +279,19 @@ async fn note_exported(
     is_unmounted: bool,
     cluster: Option<&Path>,
 ) -> anyhow::Result<()> {
-    for EpochExport {
-        unpushed, exported, ..
-    } in found
+    // The part on the backends may have left files to the local part, and the other way round.
+    let is_complete = |epoch| {
+        found
+            .iter()
+            .all(|one| one.unpushed.kept.epoch != epoch || one.is_complete())
+    };
+    for one in found
+        .iter()
+        .filter(|one| is_complete(one.unpushed.kept.epoch))
     {
-        if unpushed.damage.is_empty()
-            && exported
-                .as_ref()
-                .is_some_and(|done| done.problems.is_empty())
-        {
-            qsfs_volume::stranded::note_exported(state, unpushed.kept.epoch)?;
+        match one.journal {
+            Some(journal) => forks::note_exported(state, journal)?,
+            None => qsfs_volume::stranded::note_exported(state, one.unpushed.kept.epoch)?,
         }
     }
     match is_unmounted {
@@ -190,30 +338,26 @@ async fn export(
     target: &Path,
     cluster: Option<&Path>,
 ) -> anyhow::Result<()> {
-    let made = || format!("creating {}", target.display());
-    std::fs::create_dir_all(target).with_context(made)?;
-    let target = target.canonicalize().with_context(made)?;
+    let target = create_target(target)?;
     let remote = |changed: &ChangedFile| changed.remote_bytes > 0;
     let connection = match found
         .iter()
-        .any(|found| found.unpushed.changed.iter().any(remote))
+        .any(|found| found.journal.is_none() && found.unpushed.changed.iter().any(remote))
     {
         true => connect(state, cluster).await,
         false => Err(anyhow::anyhow!("there was nothing to fetch")),
     };
     for found in found {
         let unpushed = &found.unpushed;
-        let epoch = unpushed.kept.epoch;
-        unpushed.set_remote(match &connection {
-            Ok(connection) => {
-                tokio::task::block_in_place(|| connection.remote(media, state, &unpushed.kept))
-            }
-            Err(error) => Remote::none(exit::message(error)),
-        });
-        let target = target.join(format!("epoch-{epoch}"));
-        let runtime = Handle::current();
-        let exported = tokio::task::block_in_place(|| unpushed.export(&target, &runtime));
-        found.exported = Some(exported);
+        if found.journal.is_none() {
+            unpushed.set_remote(match &connection {
+                Ok(connection) => {
+                    tokio::task::block_in_place(|| connection.remote(media, state, &unpushed.kept))
+                }
+                Err(error) => Remote::none(exit::message(error)),
+            });
+        }
+        found.write_to(&target);
     }
     Ok(())
 }
@@ -250,6 +394,7 @@ fn as_json(found: &EpochExport) -> Value {
     json!({
         "epoch": unpushed.kept.epoch.0,
         "dir": unpushed.kept.dir,
+        "journal": found.journal.map(|journal| journal.0),
         "aside": unpushed.kept.aside,
         "changed": unpushed.changed.iter().map(changed).collect::<Vec<_>>(),
         "damage": unpushed.damage,
@@ -275,7 +420,7 @@ fn written_ms(changed: &ChangedFile) -> u64 {
 fn show(
     found: &[EpochExport],
     write_behind: &str,
-    state: &StateDir,
+    source: &str,
     target: Option<&Path>,
 ) -> anyhow::Result<()> {
     print(write_behind)?;
@@ -283,7 +428,10 @@ fn show(
         return print("nothing to export: no unpushed data was left behind here\n");
     }
     for EpochExport {
-        unpushed, exported, ..
+        unpushed,
+        exported,
+        journal,
+        ..
     } in found
     {
         let kept = &unpushed.kept;
@@ -293,12 +441,19 @@ fn show(
                 "the next mount pushes it, or keeps it aside if another client has written to the volume since"
             }
         };
-        print(&format!(
-            "epoch {}, in {}: {} files and directories changed since the last push; {why}\n",
-            kept.epoch,
-            kept.dir.display(),
-            unpushed.changed.len()
-        ))?;
+        let count = unpushed.changed.len();
+        print(&match journal {
+            Some(journal) => format!(
+                "epoch {}, on the backends as the state journal-{journal}: {count} files and directories differ from \
+                 the state that the takeover has continued\n",
+                kept.epoch
+            ),
+            None => format!(
+                "epoch {}, in {}: {count} files and directories changed since the last push; {why}\n",
+                kept.epoch,
+                kept.dir.display(),
+            ),
+        })?;
         match (exported, target) {
             (Some(exported), Some(target)) => print(&format!(
                 "written to {}: {} files and directories ({}){}\n",
@@ -314,9 +469,8 @@ fn show(
         }
     }
     if target.is_none() {
-        let state = state.root().display();
         print(&format!(
-            "to copy them to a directory: qsfs cache export --state-dir {state} --to DIR\n"
+            "to copy them to a directory: qsfs cache export {source} --to DIR\n"
         ))?;
     }
     Ok(())

@@ -1,5 +1,6 @@
-//! `qsfs cache discard`: give up changes that can never be pushed.
+//! `qsfs cache discard`: give up stranded changes.
 
+use super::forks;
 use super::write_behind::size_of_tree;
 use crate::output::{print, print_plan};
 use crate::units;
@@ -22,15 +23,10 @@ pub(crate) struct DiscardArguments {
     /// State directory on this machine whose kept changes are deleted
     #[arg(long, value_name = "DIR", required_unless_present = "volume")]
     state_dir: Option<PathBuf>,
-    /// For a machine that is gone: the volume whose finding DATA_STRANDED ends
-    #[arg(
-        long,
-        value_name = "NAME",
-        conflicts_with = "state_dir",
-        requires = "client"
-    )]
+    /// The volume whose stranded data on the backends is deleted
+    #[arg(long, value_name = "NAME", conflicts_with = "state_dir")]
     volume: Option<VolumeName>,
-    /// The client that this finding names
+    /// For a machine that is gone: delete nothing, but end the finding DATA_STRANDED that names this client
     #[arg(
         long,
         value_name = "ID",
@@ -50,7 +46,14 @@ pub(super) async fn discard(
     match (&arguments.state_dir, &arguments.volume, arguments.client) {
         (Some(dir), ..) => {
             let state = StateDir::new(std::path::absolute(dir)?);
-            delete(&state, cluster, arguments.apply).await
+            let had_pushed = delete_exported(&state, cluster, arguments.apply).await?;
+            match had_pushed && !state.aside().exists() {
+                true => Ok(()),
+                false => delete(&state, cluster, arguments.apply).await,
+            }
+        }
+        (None, Some(name), None) => {
+            delete_pushed(&ClusterConnection::open(cluster)?, name, arguments.apply).await
         }
         (None, Some(name), Some(client)) => {
             end_finding(
@@ -61,8 +64,53 @@ pub(super) async fn discard(
             )
             .await
         }
-        _ => bail!("give --state-dir, or --volume and --client"),
+        _ => bail!("give --state-dir or --volume"),
     }
+}
+
+/// A finding names a volume that only the losing side had by its id.
+async fn delete_pushed(
+    connection: &ClusterConnection,
+    name: &VolumeName,
+    apply: bool,
+) -> anyhow::Result<()> {
+    let volume = match (connection.volume(name).await, name.as_str().parse()) {
+        (Ok(volume), _) => volume.id,
+        (Err(_), Ok(id)) => id,
+        (Err(error), Err(_)) => return Err(error),
+    };
+    let journals = forks::newest_journals(connection, volume).await?;
+    if journals.is_empty() {
+        return print(
+            "nothing to discard on the backends; for the changes of a machine, give --state-dir or --client\n",
+        );
+    }
+    print_plan(
+        &forks::discard(connection, volume, &journals, apply).await?,
+        apply,
+    )
+}
+
+/// Deletes the stranded data on the backends that was exported with this state directory. Returns whether there is any.
+async fn delete_exported(
+    state: &StateDir,
+    cluster: Option<&Path>,
+    apply: bool,
+) -> anyhow::Result<bool> {
+    let exported = forks::exported(state);
+    if exported.is_empty() {
+        return Ok(false);
+    }
+    let (connection, kit) = connect(state, cluster)?;
+    let mut journals = forks::newest_journals(&connection, kit.volume_id).await?;
+    journals.retain(|journal| exported.contains(journal));
+    if !journals.is_empty() {
+        print_plan(
+            &forks::discard(&connection, kit.volume_id, &journals, apply).await?,
+            apply,
+        )?;
+    }
+    Ok(!journals.is_empty())
 }
 
 async fn end_finding(

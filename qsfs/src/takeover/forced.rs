@@ -135,7 +135,7 @@ fn describe_age(copy: &HomeCopy) -> String {
         Some(age_ms) => format!(" of {date}, {} ago", units::seconds(age_ms.div_ceil(1_000))),
         None => format!(
             " of {date}.\nThe copy has not been up to date since this machine was started. Later changes are \
-             missing.\nIf the agent here has run for longer, its disks have them: first run `qsfs extract`"
+             missing.\nIf the agent here has run for longer, its disks have them, and the status will report them as stranded"
         ),
     }
 }
