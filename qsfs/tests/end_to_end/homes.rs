@@ -5,6 +5,7 @@ mod absence;
 mod absent_ssd;
 mod album;
 mod household;
+mod losing_side;
 mod machine;
 mod released;
 mod second_home;

@@ -1,7 +1,8 @@
 //! Homes are switched off and return over slow lines, while photos are added and deleted.
 //!
 //! At random moments, the disks of all homes but one must give a whole state. That state is never older than the status
-//! has said, or than the state that these disks gave before. Two homes end with a takeover.
+//! has said, or than the state that these disks gave before. Two homes end with takeovers: one behind
+//! a cut link, after which no pushed photo may be forgotten, and one after the loss of the main home.
 
 mod history;
 
@@ -168,6 +169,48 @@ impl HomesSoak {
         self.household.restore_line(home);
     }
 
+    /// Both homes write behind a cut link. They meet again, and the main home gets its photos and the lead back.
+    fn split_and_meet(&mut self) {
+        self.household.split();
+        let winner = self.household.machine(Par).mount();
+        let winners_own = winner.join("notes");
+        for round in 0..self.rng.random_range(1..ABSENT_PUSHES) {
+            let added = self.rng.random_range(1..=4);
+            self.write(added);
+            fs::write(&winners_own, round.to_string()).unwrap();
+            self.household.push_at(Par);
+        }
+        let is_rebooted = self.rng.random_bool(0.5);
+        println!("the homes meet again; the main home reboots: {is_rebooted}");
+        if is_rebooted {
+            self.household.power_off(Ams);
+        }
+        self.household.restore_line(Par);
+        if is_rebooted {
+            self.household.power_on(Ams, 2.0);
+        }
+        wait_for("one cluster", || self.household.is_one_cluster());
+        let exported = self.household.has_or_exports(&ALBUM, &self.photos).unwrap();
+        assert!(winners_own.exists());
+        for deleted in &ALBUM.read(&winner).complete - &self.photos {
+            Album::remove(&winner, deleted);
+        }
+        for number in exported {
+            ALBUM.add(&winner, number);
+        }
+        self.household
+            .run(Par, "cache discard --volume photos --apply")
+            .ok();
+        self.household.restore_line(Ams);
+        wait_for("the repairs", || self.household.healed());
+        self.household
+            .run(Ams, "takeover --data @/data --apply")
+            .ok();
+        self.write(1);
+        wait_for("a safe volume", || self.household.healed());
+        self.heal();
+    }
+
     /// Loses the main home while the second one catches up. The takeover must mount what the status has promised.
     fn lose_main_home(&mut self) {
         self.household.power_off(Par);
@@ -265,6 +308,7 @@ fn soak(layout: HomeLayout) {
         .run(Ams, "fsck photos --kit ~/photos.kit --read-data")
         .ok();
     if layout == HomeLayout::Two {
+        soak.split_and_meet();
         soak.lose_main_home();
     }
 }

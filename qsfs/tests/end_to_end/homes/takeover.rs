@@ -85,13 +85,7 @@ fn the_second_home_reads_takes_over_with_the_tail_and_hands_back() {
     ams.power_on();
     ams.wait_to_read("ledger", "pushed\nin the tail\nafter the takeover\n");
     assert!(!ams.is_writable());
-    // Nobody can know that the tail had everything that the former writer has not pushed.
-    wait_for_stranded_data(&ams);
-    ams.run(&format!(
-        "cache discard --state-dir {} --apply",
-        ams.state_dir().display()
-    ))
-    .ok();
+    // The tail had everything that the former writer has not pushed, so no finding stays.
     wait_until_healthy(&ams);
     assert_eq!(ams.qsfs.status().unwrap().quorum.leader, "par");
 
