@@ -24,10 +24,10 @@ eventually m1 'qsfs status >status || true; grep DATA_STRANDED status && grep mo
 
 state=$(on laptop 'echo ~/.local/state/qsfs/*/mounts/team')
 eventually laptop "qsfs cache status --state-dir $state | grep 'could not send'"
-shown write-behind laptop 'qsfs cache status --state-dir STATE' STATE "$state"
-shown write-behind laptop 'qsfs cache export --state-dir STATE --to rescued' STATE "$state"
+documented laptop 'qsfs cache status --state-dir STATE' STATE "$state"
+documented laptop 'qsfs cache export --state-dir STATE --to rescued' STATE "$state"
 on laptop 'cmp film.mkv rescued/write-behind-*/photos/film.mkv'
-shown write-behind laptop 'qsfs cache discard --state-dir STATE --apply' STATE "$state"
+documented laptop 'qsfs cache discard --state-dir STATE --apply' STATE "$state"
 documented laptop 'qsfs sync /mnt/team'
 on laptop 'qsfs umount /mnt/team'
 on m1 'qsfs umount /mnt/team; qsfs volume rm team --now --apply'
