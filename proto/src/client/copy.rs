@@ -13,6 +13,7 @@ use crate::server::Consistency;
 use crate::wire::{Wire as _, pb};
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -24,11 +25,14 @@ const LEADER_PAUSE: Duration = Duration::from_secs(2);
 
 /// The address of the node whose copy the reads use now.
 #[derive(Debug, Default)]
-pub(super) struct CopyInUse(Mutex<Option<String>>);
+pub(super) struct CopyInUse {
+    address: Mutex<Option<String>>,
+    is_forbidden: AtomicBool,
+}
 
 impl CopyInUse {
     fn address(&self) -> MutexGuard<'_, Option<String>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.address.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -69,7 +73,15 @@ impl MetadClient {
         }
     }
 
-    /// Whether the reads of this client use a copy now.
+    /// Keeps this client and its clones from using the answers of a copy, or lets them do so again.
+    #[doc(hidden)]
+    pub fn forbid_copies(&self, is_forbidden: bool) {
+        if let Some(copy) = &self.copy {
+            copy.is_forbidden.store(is_forbidden, Ordering::Release);
+        }
+    }
+
+    /// Whether the reads of this client use a copy now, or would if that were not forbidden.
     #[doc(hidden)]
     pub fn reads_copy(&self) -> bool {
         self.copy
@@ -118,6 +130,9 @@ impl MetadClient {
         copy: &CopyInUse,
         query: &Query,
     ) -> Option<Result<Answer, MetadError>> {
+        if copy.is_forbidden.load(Ordering::Acquire) {
+            return None;
+        }
         let address = copy.address().clone()?;
         match self.ask_one(&address, query).await {
             Ok(reply) => Some(self.stale().open_reply(reply)),
