@@ -171,10 +171,12 @@ impl Service {
             .ok_or_else(|| MetadError::NoSuchVolume(id.to_string()).into())
     }
 
-    fn with_lease_expiry(&self, mut volume: Volume) -> Volume {
+    fn with_lease_expiry(&self, mut volume: Volume) -> Result<Volume, CallError> {
+        let ttl_ms = self.read(|state| state.settings())?.lease_ttl_ms;
+        let now_ms = self.consensus.now_ms();
         self.memory
-            .with_term(|term| term.holders.update_expiry(&mut volume));
-        volume
+            .with_term(|term| term.holders.update_expiry(&mut volume, ttl_ms, now_ms));
+        Ok(volume)
     }
 }
 
@@ -295,16 +297,16 @@ impl MetadService for Service {
             None => Ok(None),
         })?;
         let found = found.ok_or_else(|| MetadError::NoSuchVolume(name.to_string()))?;
-        Ok(self.with_lease_expiry(found))
+        self.with_lease_expiry(found)
     }
 
     async fn volume_by_id(&self, _: &PeerIdentity, id: VolumeId) -> Result<Volume, CallError> {
-        Ok(self.with_lease_expiry(self.require_volume(id)?))
+        self.with_lease_expiry(self.require_volume(id)?)
     }
 
     async fn volumes(&self, _: &PeerIdentity) -> Result<Vec<Volume>, CallError> {
         let volumes = self.read(|state| state.volumes())?.into_iter();
-        Ok(volumes.map(|one| self.with_lease_expiry(one)).collect())
+        volumes.map(|one| self.with_lease_expiry(one)).collect()
     }
 
     async fn records(

@@ -152,9 +152,13 @@ pub(super) async fn gather(
     let mut state = consensus
         .machine()
         .read(|state| state_view(state, now_ms))?;
+    let ttl_ms = consensus
+        .machine()
+        .read(|state| state.settings())?
+        .lease_ttl_ms;
     memory.with_term(|term| {
         let volumes = state.tails.values_mut().flatten();
-        volumes.for_each(|volume| term.holders.update_expiry(volume));
+        volumes.for_each(|volume| term.holders.update_expiry(volume, ttl_ms, now_ms));
     });
     let gaps = kits::gaps(&state.kits, &state.backends, &view.stored_backup);
     let gaps = memory.with_term(|term| term.kit_gaps.lasting(gaps, now_ms));

@@ -137,7 +137,7 @@ async fn remove_existing(
     let id = volume.id;
     let name = &volume.name;
     if let Some(lease) = &volume.lease
-        && lease.expires_ms > units::now_ms()
+        && lease.expires_ms > connection.client().clock().dating_ms()
     {
         let text = format!(
             "volume {name} is held by {}; run `qsfs umount` there first. If that machine is gone, its lease ends {}",

@@ -83,7 +83,7 @@ pub(super) async fn roll_back(
     if let Some(lease) = volume
         .lease
         .as_ref()
-        .filter(|lease| lease.expires_ms > units::now_ms())
+        .filter(|lease| lease.expires_ms > connection.client().clock().dating_ms())
     {
         let holder = lease.holder.escape_debug();
         plan.push_str(&match arguments.takeover {

@@ -35,6 +35,8 @@ const HOLDERS_MAX: usize = 65_536;
 pub struct LeaseHolders {
     /// The holder of a volume that is not listed counts as heard at this time.
     since: Instant,
+    /// The same in log time. It is computed once, because clients take a later end of a lease for a renewal.
+    since_ms: Option<u64>,
     heard: BTreeMap<VolumeId, Instant>,
     renewals: BTreeMap<VolumeId, Renewals>,
     /// The number of undecided requests that may take each lease.
@@ -76,6 +78,7 @@ impl LeaseHolders {
     pub fn leading_since(now: Instant) -> Self {
         Self {
             since: now,
+            since_ms: None,
             heard: BTreeMap::new(),
             renewals: BTreeMap::new(),
             contests: BTreeMap::new(),
@@ -89,6 +92,7 @@ impl LeaseHolders {
             self.heard.clear();
             self.renewals.clear();
             self.since = at;
+            self.since_ms = None;
         }
         // Requests may end in another order than they arrived.
         let heard = self.heard.entry(volume).or_insert(at);
@@ -114,13 +118,21 @@ impl LeaseHolders {
         !is_contested
     }
 
-    /// Gives the lease of a volume from the state the end that the renewals of this term have granted.
-    pub(crate) fn update_expiry(&self, volume: &mut Volume) {
-        if let (Some(lease), Some(renewals)) = (&mut volume.lease, self.renewals.get(&volume.id))
-            && renewals.epoch == volume.epoch
-        {
-            lease.expires_ms = lease.expires_ms.max(renewals.expires_ms);
-        }
+    /// Gives the lease of a volume from the state the end that this leader has granted. Renewals under an earlier
+    /// leader were not logged, so every lease counts as renewed at the election.
+    pub(crate) fn update_expiry(&mut self, volume: &mut Volume, ttl_ms: u64, now_ms: u64) {
+        let Some(lease) = &mut volume.lease else {
+            return;
+        };
+        let led_ms = qsfs_proto::clock::millis(self.since.elapsed());
+        let since_ms = *self.since_ms.get_or_insert(now_ms.saturating_sub(led_ms));
+        let granted_ms = match self.renewals.get(&volume.id) {
+            Some(renewals) if renewals.epoch == volume.epoch => renewals.expires_ms,
+            // A jump of the clock has been undone since.
+            _ if since_ms > now_ms => return,
+            _ => since_ms.saturating_add(ttl_ms),
+        };
+        lease.expires_ms = lease.expires_ms.max(granted_ms);
     }
 
     /// Records a granted renewal that arrived at this time.
