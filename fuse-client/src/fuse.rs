@@ -59,6 +59,7 @@ use qsfs_shared::SharedMount;
 use std::os::fd::AsFd;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 use tokio::runtime::Handle;
@@ -254,6 +255,8 @@ struct AdapterParts {
     runtime: Handle,
     waits: Arc<Waits>,
     opened: Arc<OpenedInodes>,
+    /// The write period in which the kernel has no pages from the time of another writer, or 0.
+    own_pages_period: Arc<AtomicU64>,
     known: Arc<KnownInodes>,
     mappable: Arc<MappableFiles>,
     offer: Arc<OnceLock<KernelOffer>>,
@@ -299,6 +302,7 @@ impl StartingMount {
             runtime: runtime.clone(),
             waits: Waits::new(caller_ids),
             opened: Arc::default(),
+            own_pages_period: Arc::default(),
             known: Arc::default(),
             mappable: Arc::default(),
             offer: Arc::default(),
@@ -525,6 +529,23 @@ impl MountHandle {
             Some(volume) if !*self.ended.borrow() => volume.unmount(lazy),
             _ => Ok(()),
         }
+    }
+
+    /// Shows the role in the mount table, and lets the kernel of a writer keep pages from one `open` to the next.
+    pub(crate) fn enter_role(&self, writes: bool) -> std::io::Result<()> {
+        if let Some(volume) = &self.volume {
+            volume.set_read_only(!writes)?;
+        }
+        let period = self
+            .filesystem
+            .upgrade()
+            .and_then(|filesystem| filesystem.write_period());
+        if let Some(period) = period.filter(|_| writes)
+            && self.drop_kernel_pages().is_ok()
+        {
+            self.parts.own_pages_period.store(period, Ordering::Release);
+        }
+        Ok(())
     }
 
     /// Completes when the filesystem was unmounted, by anyone, and all requests are answered.

@@ -3,3 +3,5 @@
 pub use crate::fuse::mount_table::{MountId, MountTables, MountedOverlay, fstab_paths};
 pub use crate::linux_version::LinuxVersion;
 pub use crate::replace::successor::take_mount_as;
+pub use crate::roles::RoleOptions;
+pub use crate::run::run_with_roles;

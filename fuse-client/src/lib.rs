@@ -9,6 +9,7 @@ pub mod fuse;
 pub mod internal;
 mod linux_version;
 pub mod replace;
+mod roles;
 pub mod run;
 
 #[doc(hidden)]

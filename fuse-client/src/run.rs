@@ -7,6 +7,7 @@
 
 use crate::fuse::{self, FuseError, MoreMountFlags, MountFlags, MountHandle};
 use crate::replace::{InheritedMount, ReplaceListener};
+use crate::roles::{RoleOptions, for_reader};
 use qsfs_proto::context::Context;
 use qsfs_shared::SharedOptions;
 use qsfs_volume::backlog::WaitLimit;
@@ -190,8 +191,27 @@ pub async fn run(
 
 /// Mounts and serves a volume like [`run`], with the additional options in `more`.
 pub async fn run_with(
+    options: MountOptions,
+    more: RunOptions,
+    ready: oneshot::Sender<Mounted>,
+    shutdown: CancellationToken,
+) -> Result<(), MountError> {
+    Box::pin(run_with_roles(
+        options,
+        more,
+        RoleOptions::default(),
+        ready,
+        shutdown,
+    ))
+    .await
+}
+
+/// Mounts and serves a volume like [`run_with`], and follows takeovers as `roles` says.
+#[doc(hidden)]
+pub async fn run_with_roles(
     mut options: MountOptions,
     more: RunOptions,
+    roles: RoleOptions,
     ready: oneshot::Sender<Mounted>,
     shutdown: CancellationToken,
 ) -> Result<(), MountError> {
@@ -214,16 +234,23 @@ pub async fn run_with(
     }
     let fuse_options = fuse_options(&options, mountpoint.clone());
     let flags = more.flags;
+    let is_home = roles.home.is_some();
     let is_recovered = AtomicBool::new(false);
     let mut listener = None;
     let mut note_recovered = || {
         is_recovered.store(true, Ordering::Relaxed);
-        listener = ReplaceListener::bind(&mountpoint, &options, &more);
+        listener = ReplaceListener::bind(&mountpoint, &options, &more, is_home);
     };
     let opening = async {
-        let Some(sharing) = more.shared else {
+        roles.apply(&mut volume_options, &more).await?;
+        let awaits_leader = is_home && volume_options.read_only;
+        let Some(sharing) = more.shared.filter(|_| !awaits_leader) else {
             let opened = Volume::open_with(volume_options, async |filesystem| {
                 note_recovered();
+                let flags = match is_home && !filesystem.is_exclusive() {
+                    true => for_reader(flags),
+                    false => flags,
+                };
                 mount(move |runtime| {
                     fuse::mount_or_resume(&fuse_options, flags, filesystem, runtime, inherited)
                 })
@@ -326,6 +353,10 @@ impl Frontend for MountHandle {
 
     fn flush(&self) -> std::io::Result<usize> {
         self.drop_kernel_pages().map_err(std::io::Error::other)
+    }
+
+    fn show_role(&self, writes: bool) -> std::io::Result<()> {
+        self.enter_role(writes)
     }
 
     fn detach(&self) -> Result<(), DetachError> {

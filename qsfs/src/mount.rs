@@ -3,10 +3,10 @@
 
 mod from_disks;
 pub(crate) mod helper;
-mod home;
 mod options;
 mod remount;
 mod replace;
+mod restart;
 mod retained;
 
 pub(crate) mod tail;
@@ -22,13 +22,13 @@ use crate::volume::pinned::{self, WithoutCluster};
 use crate::volume::rename;
 use anyhow::{Context as _, bail};
 use clap::Args;
-use home::HomeWatch;
 use nix::unistd::{Pid, setpgid};
 pub(crate) use options::ParsedOptions;
 use qsfs_admin::MountSource;
 use qsfs_admin::cluster_file;
 use qsfs_admin::local_volume::{self, VolumeFiles};
 use qsfs_fuse_client::fuse::check_mount_point;
+use qsfs_fuse_client::internal::RoleOptions;
 use qsfs_fuse_client::replace::{InheritedMount, SuccessorOutcome, wait_for_successor};
 use qsfs_fuse_client::run::{MountOptions, RunOptions, SHUTDOWN_TIMEOUT};
 use qsfs_proto::ErrorKind;
@@ -92,8 +92,8 @@ pub(crate) struct MountArguments {
     /// Become the writer even if another client holds the volume
     #[arg(long)]
     takeover: bool,
-    /// Write only while this location is the main home, and read otherwise. The volume is mounted again when that
-    /// changes. With --shared: write whenever the main home runs
+    /// Write only while this location is the main home, and read otherwise. With --shared: write whenever the main
+    /// home runs
     #[arg(long, value_name = "LOCATION", conflicts_with_all = ["takeover", "standby"])]
     home: Option<LocationName>,
     /// Replace the process of the running mount with this program, without unmounting; give the options of that mount
@@ -370,19 +370,15 @@ fn mount_options(found: VolumeOptions, mount_point: &Path) -> MountOptions {
 
 /// Serves the mount. `taken_back` is the mount that this process had paused for a new process that has failed.
 async fn foreground(
-    mut arguments: MountArguments,
+    arguments: MountArguments,
     cluster: Option<&Path>,
     taken_back: Option<Arc<InheritedMount>>,
 ) -> anyhow::Result<()> {
     qsfs_proto::process::describe(|own| own.writes_at_main_home = Some(arguments.home.is_some()));
-    let mut watch = None;
-    if let Some(home) = arguments.home.clone() {
-        let options = options(&arguments, cluster)?;
-        arguments.home = None;
-        arguments.replace |= taken_back.is_some();
-        watch = Some(HomeWatch::decide(home, &mut arguments, &options, cluster).await?);
-    }
     let options = options(&arguments, cluster)?;
+    if arguments.home.is_some() && !arguments.replace && taken_back.is_none() {
+        restart::seal(&check_mount_point(&arguments.dir)?.path);
+    }
     let allow_offline = parsed_options(&arguments).allow_offline;
     let volume_options = options.volume_options();
     let check = async move { local_volume::check_volume(&volume_options).await };
@@ -429,31 +425,22 @@ async fn foreground(
         replaceable: true,
         inherited,
     };
+    let unmount = shutdown.child_token();
     let mount = SourceMount {
         source: &arguments.source,
         options,
         more,
-        shutdown: shutdown.child_token(),
+        roles: RoleOptions {
+            home: arguments.home.clone(),
+            dead_end: Some(unmount.clone()),
+        },
+        shutdown: unmount.clone(),
     };
     let only_retained = parsed_options(&arguments).retained;
-    let unmount = mount.shutdown.clone();
-    let mut serving = Box::pin(mount.serve(only_retained, on_ready));
-    let ended = match &watch {
-        None => serving.await,
-        Some(watch) => {
-            let (ended, is_outdated) = tokio::select! {
-                ended = &mut serving => (ended, false),
-                () = watch.until_outdated() => {
-                    unmount.cancel();
-                    (serving.await, true)
-                }
-            };
-            match shutdown.is_cancelled() {
-                true => ended,
-                false => watch.restart_after(ended, is_outdated).await,
-            }
-        }
-    };
+    let ended = Box::pin(mount.serve(only_retained, on_ready)).await;
+    if unmount.is_cancelled() && !shutdown.is_cancelled() {
+        return restart::after(ended);
+    }
     let Err(error) = ended else {
         return Ok(());
     };

@@ -4,6 +4,7 @@
 //! main one of two homes is off, the cluster starts again from the copy on this machine, as with `qsfs metad recover`.
 
 mod forced;
+mod own_mount;
 mod safe_state;
 
 use crate::machine::{DATA_DIR, Machine, StoppedMetad};
@@ -13,12 +14,11 @@ use anyhow::{Context as _, bail};
 use clap::{Args, ValueEnum};
 use qsfs_admin::cluster_file;
 use qsfs_admin::connection::ClusterConnection;
-use qsfs_fuse_client::fuse::MountedVolume;
 use qsfs_metad::RecoverOptions;
 use qsfs_metad::node::datadir::DataDir;
 use qsfs_proto::api::{FollowerReport, Member, MetadError, Mutation};
 use qsfs_proto::internal::probe_clock;
-use qsfs_zstor::id::{LocationName, VolumeName};
+use qsfs_zstor::id::LocationName;
 use safe_state::{LostDisks, judged_volumes};
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -78,6 +78,7 @@ pub(crate) async fn run(arguments: &TakeoverArguments) -> anyhow::Result<()> {
     };
     let lost = match connection.client().homes().await {
         Ok(homes) => {
+            own_mount::warn_of_silent_writer(connection.client(), data).await;
             let lost = LostDisks::Silent;
             let volumes = judged_volumes(connection.client()).await?;
             let fallbacks = lost.plan(&volumes);
@@ -101,7 +102,7 @@ pub(crate) async fn run(arguments: &TakeoverArguments) -> anyhow::Result<()> {
                 };
                 let plan = format!(
                     "make {here} the main home{from}{cost}\n\
-                     The mounts of the homes restart; close the files that are open there{warning}"
+                     The former main home becomes read-only; stop the programs that write there{warning}"
                 );
                 if arguments.apply {
                     let location = here.clone();
@@ -127,12 +128,11 @@ pub(crate) async fn run(arguments: &TakeoverArguments) -> anyhow::Result<()> {
     if arguments.apply {
         let connection = connect(data)?;
         wait_for_vote(&connection, &here).await?;
-        let fallen_back = match lost.filter(|_| may_fall_back) {
-            Some(lost) => lost.fall_back(&connection).await?,
-            None => Vec::new(),
-        };
+        if let Some(lost) = lost.filter(|_| may_fall_back) {
+            lost.fall_back(&connection).await?;
+        }
         hand_over_to_standbys(&connection).await?;
-        wait_for_mount(&connection, data, &fallen_back).await?;
+        own_mount::wait_for_mount(&connection, data).await?;
     }
     Ok(())
 }
@@ -245,43 +245,4 @@ async fn hand_over_to_standbys(connection: &ClusterConnection) -> anyhow::Result
         }
     }
     Ok(())
-}
-
-async fn wait_for_mount(
-    connection: &ClusterConnection,
-    data: &Path,
-    fallen_back: &[VolumeName],
-) -> anyhow::Result<()> {
-    let machine = Machine::load(data)?.filter(Machine::mount_follows_home);
-    let Some(dir) = machine.as_ref().and_then(Machine::mount_point) else {
-        notice(
-            "no mount of this machine follows the main home; `qsfs mount --takeover` makes one the writer",
-        );
-        return Ok(());
-    };
-    let deadline = Instant::now() + WAIT_MAX;
-    // A mount that was the writer before its volume went back looks writable until it has started again.
-    let name = machine.as_ref().and_then(|machine| machine.volume.as_ref());
-    let is_shut_out = async || match name.filter(|name| fallen_back.contains(name)) {
-        Some(name) => !connection
-            .volume(name)
-            .await
-            .is_ok_and(|volume| volume.lease.is_some()),
-        None => false,
-    };
-    while is_shut_out().await
-        || !MountedVolume::find(dir)
-            .is_some_and(|mounted| mounted.options().contains(&"rw".to_owned()))
-    {
-        if Instant::now() > deadline {
-            bail!(
-                "{} is not writable yet, but the takeover continues. The former writer may still be pushing, which \
-                 `qsfs status` shows; otherwise see the log of the mount. If that reports damage, run `qsfs scrub \
-                 start`, and then `qsfs takeover --state safe`",
-                dir.display()
-            );
-        }
-        sleep(LOOK_EVERY).await;
-    }
-    print(&format!("{} is writable\n", dir.display()))
 }

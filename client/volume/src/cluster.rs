@@ -15,7 +15,7 @@ use qsfs_proto::api::{
 use qsfs_proto::client::MetadClient;
 use qsfs_proto::internal::VolumeStorage;
 use qsfs_proto::status::{Finding, FindingKind};
-use qsfs_zstor::id::{DatafileId, Stream, VolumeId, VolumeName};
+use qsfs_zstor::id::{DatafileId, Epoch, LocationName, Stream, VolumeId, VolumeName};
 use qsfs_zstor::record::EncodingRecord;
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -160,6 +160,28 @@ pub trait Cluster: Send + Sync + 'static {
     fn began_anew(&self) -> u64 {
         0
     }
+
+    /// Returns the main home, in a state that is at least as new as that of every earlier answer.
+    #[doc(hidden)]
+    async fn main_location(&self) -> Result<Option<LocationName>, MetadError> {
+        Ok(None)
+    }
+
+    /// Returns the epoch at which a takeover has gone back to a safe state, while the newer state is set aside.
+    #[doc(hidden)]
+    async fn fallback_epoch(&self, _volume: &VolumeName) -> Result<Option<Epoch>, MetadError> {
+        Ok(None)
+    }
+
+    /// Whether only the copy at the second home answers.
+    #[doc(hidden)]
+    fn reads_copy(&self) -> bool {
+        false
+    }
+
+    /// Keeps reads from using that copy, or lets them do so again.
+    #[doc(hidden)]
+    fn forbid_copies(&self, _is_forbidden: bool) {}
 
     /// Returns the newest index of metad's log that an answer has shown, if that is known.
     #[doc(hidden)]
@@ -347,6 +369,25 @@ impl Cluster for MetadClient {
 
     fn began_anew(&self) -> u64 {
         Self::began_anew(self)
+    }
+
+    async fn main_location(&self) -> Result<Option<LocationName>, MetadError> {
+        let homes = self.monotonic(|client| async move { client.homes().await });
+        Ok(homes.await?.main)
+    }
+
+    async fn fallback_epoch(&self, volume: &VolumeName) -> Result<Option<Epoch>, MetadError> {
+        let mut volumes = self.status().await?.volumes.into_iter();
+        let found = volumes.find(|one| one.name == volume.as_str());
+        Ok(found.and_then(|one| Some(Epoch(one.set_aside?.epoch))))
+    }
+
+    fn reads_copy(&self) -> bool {
+        Self::reads_copy(self)
+    }
+
+    fn forbid_copies(&self, is_forbidden: bool) {
+        Self::forbid_copies(self, is_forbidden);
     }
 
     fn applied_index(&self) -> Option<u64> {

@@ -3,13 +3,13 @@
 pub use crate::access_keys::stored::StoredAccessKey;
 pub use crate::compaction::limit::CompactionLimit;
 pub use crate::control::watch::{WatchedChange, WatchedPath, WatchedPaths};
-pub use crate::lease::holder_id::are_related as is_same_client;
 pub use crate::link_probe::{Direction, PINGS_DEADLINE, rate, round_trip, transfer_time};
+pub use crate::session::role::main_home::{HomeMountKind, HomeRule};
 pub use crate::session::sync::ALLOW_DEGRADED_ADVICE;
 pub use crate::store::ids::is_unique;
 pub use crate::stranded::queued::{queue_bytes, queue_dir, stranded_trees, unexported_trees};
+pub use crate::volume::prepare::finds_only_copy;
 pub use crate::volume::unshared::{UnsharedCalls, UnsharedFile};
 pub use qsfs_shared::internal::{
     ExportedQueue, INCOMPLETE_SUFFIX, export_queue, note_tree_exported,
 };
-pub use qsfs_tail::TailError;

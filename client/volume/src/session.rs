@@ -27,11 +27,12 @@ mod maintenance;
 mod mount;
 mod offline;
 mod plan;
+mod prospects;
 mod quotas;
 mod reencoded;
 mod renewal;
 mod retention_watch;
-mod role;
+pub(crate) mod role;
 mod rollback;
 mod sharing;
 mod snapshot_requests;
@@ -228,6 +229,18 @@ impl Session {
     /// Returns the lease, or `None` if this session is not the writer.
     pub(crate) fn lease(&self) -> Option<HeldLease> {
         self.mount.role.lease()
+    }
+
+    /// Whether programs can write, apart from the pause of a handover.
+    pub(crate) fn is_writer(&self) -> bool {
+        matches!(
+            self.mount.role.get(),
+            role::Role::Writer | role::Role::HandingOver
+        )
+    }
+
+    pub(crate) fn role_changes(&self) -> watch::Receiver<()> {
+        self.mount.role.changes.subscribe()
     }
 
     /// Returns the epoch of the lease. A follower returns the epoch of the volume.

@@ -9,10 +9,11 @@
 mod control_handler;
 mod frontend;
 mod options;
-mod prepare;
+pub(crate) mod prepare;
 mod report;
 mod retained;
 mod shared;
+mod shown_role;
 pub(crate) mod unshared;
 mod watchers;
 mod write_retry;
@@ -115,10 +116,16 @@ impl Volume {
                 return Err(error);
             }
         };
-        if frontend.mount_point().is_some() && volume.filesystem().is_exclusive() {
+        let writes = volume.session.is_writer();
+        if options.shows_role() && !writes {
+            // The task of the roles repeats this, and logs a failure.
+            let _ = shown_role::show(frontend.clone(), false).await;
+        }
+        let keeps_pages = volume.filesystem().is_exclusive() || (options.shows_role() && writes);
+        if frontend.mount_point().is_some() && keeps_pages {
             volume.session.local().enable_streaming();
         }
-        if let Err(error) = volume.serve(services, frontend.clone(), &options.stop_serving) {
+        if let Err(error) = volume.serve(services, frontend.clone(), &options) {
             drop(frontend);
             let _ = volume.close().await;
             return Err(error);
@@ -171,8 +178,9 @@ impl Volume {
         &mut self,
         services: Services,
         frontend: Arc<dyn Frontend>,
-        stop: &CancellationToken,
+        options: &VolumeOptions,
     ) -> Result<Arc<ControlHandler>, MountError> {
+        let stop = &options.stop_serving;
         let path = self.control_socket();
         let listener = server::bind(&path).map_err(|error| MountError::StateFile {
             step: "bind the control socket",
@@ -195,8 +203,16 @@ impl Volume {
         tokio::spawn(services.renewal.run(|_| {}, renewing.clone()));
         self.tasks = vec![serving.drop_guard(), renewing.drop_guard()];
 
+        let is_standby = options.tail.standby || options.home.is_some();
+        let dead_end = options.dead_end.clone().filter(|_| is_standby);
         let changing = stop.child_token();
-        let roles = follow_requests(Arc::clone(&self.session), frontend, changing.clone());
+        let roles = follow_requests(
+            Arc::clone(&self.session),
+            frontend,
+            options.shows_role(),
+            dead_end,
+            changing.clone(),
+        );
         self.roles = Some((tokio::spawn(roles), changing.drop_guard()));
         Ok(handler)
     }
@@ -324,6 +340,8 @@ impl Volume {
 async fn follow_requests(
     session: Arc<Session>,
     frontend: Arc<dyn Frontend>,
+    shows_role: bool,
+    dead_end: Option<CancellationToken>,
     stop: CancellationToken,
 ) {
     let flush = || {
@@ -331,8 +349,21 @@ async fn follow_requests(
             tracing::warn!(%error, "changes through mappings may miss a handover or a snapshot");
         }
     };
+    let showing = async {
+        if shows_role {
+            shown_role::keep_current(&session, &frontend).await;
+        }
+    };
+    let watching = async {
+        if let Some(dead_end) = dead_end {
+            session.until_dead_end().await;
+            dead_end.cancel();
+        }
+    };
     tokio::join!(
         session.change_roles(flush, &stop),
+        stop.run_until_cancelled(showing),
+        stop.run_until_cancelled(watching),
         stop.run_until_cancelled(session.serve_snapshot_requests(flush))
     );
 }

@@ -4,7 +4,7 @@ use super::FuseError;
 use super::mount_table::{self, MountTableEntry};
 use super::mountpoint::resolve;
 use nix::errno::Errno;
-use nix::mount::{MntFlags, umount2};
+use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use std::path::Path;
 use std::process::Command;
 
@@ -49,6 +49,43 @@ impl MountedVolume {
     /// The options that the mount table shows now.
     pub fn options(&self) -> Vec<String> {
         mount_table::options_of(&self.line)
+    }
+
+    /// Makes the filesystem read-only or writable, with all its bind mounts. Only root can do that. Making it read-only
+    /// fails while a file is open for writing.
+    pub(super) fn set_read_only(&self, read_only: bool) -> std::io::Result<()> {
+        let options = self.options();
+        let has = |name: &str| options.iter().any(|option| option == name);
+        if has("ro") == read_only {
+            return Ok(());
+        }
+        if mount_table::mounted_at(self.path()).as_ref() != Some(&self.line) {
+            return Err(std::io::Error::other(
+                "the volume is no longer visible at its mount point",
+            ));
+        }
+        // A remount clears the flags that it does not repeat, except those of access times.
+        let mut flags = MsFlags::MS_REMOUNT;
+        for (name, flag) in [
+            ("nodev", MsFlags::MS_NODEV),
+            ("nosuid", MsFlags::MS_NOSUID),
+            ("noexec", MsFlags::MS_NOEXEC),
+            ("sync", MsFlags::MS_SYNCHRONOUS),
+            ("lazytime", MsFlags::MS_LAZYTIME),
+            (
+                "nosymfollow",
+                MsFlags::from_bits_retain(libc::MS_NOSYMFOLLOW),
+            ),
+        ] {
+            flags.set(flag, has(name));
+        }
+        let none = None::<&str>;
+        if read_only {
+            mount(none, self.path(), none, flags | MsFlags::MS_RDONLY, none)?;
+            // That has also marked this one mount, and a later bind of it would stay read-only for good.
+            flags |= MsFlags::MS_BIND;
+        }
+        Ok(mount(none, self.path(), none, flags, none)?)
     }
 
     /// Unmounts this volume, never another filesystem mounted at the same path. Fails with [`FuseError::Busy`] while

@@ -35,13 +35,16 @@ pub(super) struct HandedState {
 }
 
 /// What must be equal in both processes.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct MountTerms {
     version: u32,
     is_service: bool,
     user: String,
     mount_point: String,
     options: String,
+    /// The options of a mount with `--home`, whatever its role is. Version 0.9.0 does not send them.
+    #[serde(default)]
+    home_options: Option<String>,
 }
 
 impl MountTerms {
@@ -83,7 +86,25 @@ impl MountTerms {
             user: user.to_string(),
             mount_point: mount_point.display().to_string(),
             options: set.map(|(_, name)| name).collect::<Vec<_>>().join(","),
+            home_options: None,
         }
+    }
+
+    pub(super) fn at_home(mut self, is_home: bool) -> Self {
+        self.home_options = is_home.then(|| self.options.clone());
+        self
+    }
+
+    /// To a process that knows no home, the reading mount of a home is a mount with `-o ro`.
+    pub(super) fn in_role(mut self, only_reads: bool) -> Self {
+        if only_reads && self.home_options.is_some() {
+            let kept = self
+                .options
+                .split(',')
+                .filter(|name| !["rw", "shared", "writeback", "noopen"].contains(name));
+            self.options = ["ro"].into_iter().chain(kept).collect::<Vec<_>>().join(",");
+        }
+        self
     }
 
     /// Checks that a process with the terms `wanted` can continue this mount.
@@ -94,10 +115,12 @@ impl MountTerms {
         if self.is_service && !wanted.is_service {
             return Err(ReplaceError::Service);
         }
+        let options = self.home_options.as_ref().zip(wanted.home_options.as_ref());
+        let options = options.unwrap_or((&self.options, &wanted.options));
         for (what, running, wanted) in [
             ("user", &self.user, &wanted.user),
             ("mount point", &self.mount_point, &wanted.mount_point),
-            ("options", &self.options, &wanted.options),
+            ("options", options.0, options.1),
         ] {
             if running != wanted {
                 return Err(ReplaceError::Differs {

@@ -50,6 +50,7 @@ impl ReplaceListener {
         mount_point: &Path,
         options: &MountOptions,
         more: &RunOptions,
+        is_home: bool,
     ) -> Option<Self> {
         if !more.replaceable || options.snapshot.is_some() {
             return None;
@@ -61,7 +62,8 @@ impl ReplaceListener {
         Some(Self {
             listener: listener.ok()?,
             path,
-            terms: MountTerms::new(mount_point, options, more.flags, more.shared.is_some()),
+            terms: MountTerms::new(mount_point, options, more.flags, more.shared.is_some())
+                .at_home(is_home),
         })
     }
 
@@ -108,8 +110,10 @@ impl ReplaceListener {
         else {
             return Err(unexpected().into());
         };
-        self.terms.check(&wanted)?;
         let session = volume.session();
+        let only_reads =
+            session.filesystem.write_period().is_none() && !session.filesystem.is_shared();
+        self.terms.clone().in_role(only_reads).check(&wanted)?;
         let prepared = shutdown.run_until_cancelled(session.prepare_suspension());
         prepared.await.ok_or(ReplaceError::NotMounted)??;
         let lock = volume.share_lock()?;

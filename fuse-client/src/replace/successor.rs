@@ -24,14 +24,15 @@ pub fn take_mount(
     options: &MountOptions,
     flags: MoreMountFlags,
 ) -> Result<Arc<InheritedMount>, ReplaceError> {
-    take_mount_as(options, flags, false)
+    take_mount_as(options, flags, false, false)
 }
 
-/// As [`take_mount`], for a shared or an unshared mount.
+/// As [`take_mount`], for a shared or an unshared mount, with or without a home.
 pub fn take_mount_as(
     options: &MountOptions,
     flags: MoreMountFlags,
     is_shared: bool,
+    is_home: bool,
 ) -> Result<Arc<InheritedMount>, ReplaceError> {
     let mounted = MountedVolume::find(&options.mountpoint).ok_or(ReplaceError::NotMounted)?;
     let socket = StateDir::new(&options.state_dir).replace_socket();
@@ -54,7 +55,9 @@ pub fn take_mount_as(
     device.map_err(|error| {
         std::io::Error::new(error.kind(), format!("opening /dev/fuse: {error}"))
     })?;
-    let terms = MountTerms::new(mounted.path(), options, flags, is_shared);
+    let terms = MountTerms::new(mounted.path(), options, flags, is_shared)
+        .at_home(is_home)
+        .in_role(mounted.options().contains(&"ro".to_owned()));
     channel.send(&ReplaceMessage::Request(terms), &[])?;
     let (state, descriptors) = match channel.receive(STATE_MAX)? {
         (ReplaceMessage::State(state), descriptors) => (state, descriptors),

@@ -40,7 +40,7 @@ pub(crate) struct Machine {
     /// The name that the volume had at the last set-up.
     pub(crate) volume: Option<VolumeName>,
     #[serde(with = "hex_id", skip_serializing_if = "Option::is_none")]
-    pub(super) volume_id: Option<VolumeId>,
+    pub(crate) volume_id: Option<VolumeId>,
     /// The earlier names of the volume, oldest first. Services and the command of a container may still have them.
     pub(super) former_names: Vec<VolumeName>,
     /// Whether systemd runs the processes, so that their files in `/etc/default` own the options.

@@ -65,11 +65,17 @@ pub(super) async fn take(
     arguments: &MountArguments,
     options: &MountOptions,
 ) -> anyhow::Result<Arc<InheritedMount>> {
-    let checked = Volume::check_options(&options.volume_options()).await;
+    let is_home = arguments.home.is_some();
+    let mut to_check = options.volume_options();
+    // The mount of a home that reads needs neither a leader nor a kit that may write.
+    to_check.read_only |= is_home
+        && MountedVolume::find(&arguments.dir)
+            .is_some_and(|mounted| mounted.options().contains(&"ro".to_owned()));
+    let checked = Volume::check_options(&to_check).await;
     checked.with_context(|| failed(arguments))?;
     let is_shared = sharing(arguments)?.is_some();
     let flags = parsed_options(arguments).more_flags;
-    tokio::task::block_in_place(|| take_mount_as(options, flags, is_shared))
+    tokio::task::block_in_place(|| take_mount_as(options, flags, is_shared, is_home))
         .with_context(|| failed(arguments))
 }
 

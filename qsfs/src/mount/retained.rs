@@ -9,7 +9,8 @@ use crate::output::notice;
 use anyhow::Context as _;
 use qsfs_admin::MountSource;
 use qsfs_admin::history::{StateName, find_state};
-use qsfs_fuse_client::run::{MountOptions, Mounted, RunOptions, run_with};
+use qsfs_fuse_client::internal::{RoleOptions, run_with_roles};
+use qsfs_fuse_client::run::{MountOptions, Mounted, RunOptions};
 use qsfs_proto::ErrorKind;
 use qsfs_proto::api::RetainedState;
 use qsfs_proto::clock::format_utc;
@@ -31,6 +32,7 @@ pub(super) struct SourceMount<'a> {
     pub(super) source: &'a MountSource,
     pub(super) options: MountOptions,
     pub(super) more: RunOptions,
+    pub(super) roles: RoleOptions,
     pub(super) shutdown: CancellationToken,
 }
 
@@ -77,7 +79,13 @@ impl SourceMount<'_> {
             ..self.more.clone()
         };
         let (ready, is_ready) = oneshot::channel::<Mounted>();
-        let serving = run_with(self.options.clone(), more, ready, self.shutdown.clone());
+        let serving = run_with_roles(
+            self.options.clone(),
+            more,
+            self.roles.clone(),
+            ready,
+            self.shutdown.clone(),
+        );
         let reporting = async {
             if is_ready.await.is_ok() {
                 on_ready.await;

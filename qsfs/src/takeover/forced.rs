@@ -1,7 +1,6 @@
 //! A takeover without a leader: whether this home may force one, and what it would have afterwards.
 
 use super::safe_state::{LostDisks, counted_status};
-use crate::machine::Machine;
 use crate::units;
 use anyhow::ensure;
 use qsfs_admin::CommandError;
@@ -68,9 +67,9 @@ pub(super) async fn plan(
             disk.id, disk.node
         )?;
     }
-    let mounted = Machine::load(data)?
-        .filter(Machine::mount_follows_home)
-        .and_then(|machine| machine.volume);
+    let mounted = super::own_mount::volume(&client, data)
+        .await
+        .map(|volume| volume.name);
     for volume in &status.volumes {
         let name = &volume.name;
         if may_fall_back {

@@ -10,7 +10,6 @@ use qsfs_proto::client::MetadClient;
 use qsfs_proto::clock::format_utc;
 use qsfs_proto::internal::SurvivingState;
 use qsfs_proto::status::{FindingKind, Status, VolumeStatus};
-use qsfs_zstor::id::VolumeName;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
@@ -67,7 +66,7 @@ impl LostDisks {
             Some(format!(
                 "\nWarning: {} continues from its state of {}, the newest that has reached the remaining disks.\n\
                  The {} pushed since are set aside, with the unpushed changes that these disks have.\n\
-                 Afterwards, restart all standbys, gateways and mounts without --home.\n\
+                 Standbys, shared mounts and those of the homes restart. Restart other mounts and gateways yourself.\n\
                  If the other disks return soon, wait, or add `--state newest`",
                 volume.name,
                 format_utc(state.time_ms),
@@ -77,12 +76,8 @@ impl LostDisks {
         lines.collect()
     }
 
-    /// Lets these volumes go back, and returns their names.
-    pub(super) async fn fall_back(
-        &self,
-        connection: &ClusterConnection,
-    ) -> anyhow::Result<Vec<VolumeName>> {
-        let mut names = Vec::new();
+    /// Lets these volumes go back.
+    pub(super) async fn fall_back(&self, connection: &ClusterConnection) -> anyhow::Result<()> {
         let mut missing = connection.client().backends().await?;
         missing.retain(|backend| match self {
             Self::Main(main) => backend.location.as_str() == main,
@@ -111,10 +106,9 @@ impl LostDisks {
                          rotation under another name, because only it opens the state that is set aside"
                     ));
                 }
-                names.push(name);
             }
         }
-        Ok(names)
+        Ok(())
     }
 }
 

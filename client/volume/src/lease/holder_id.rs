@@ -47,7 +47,7 @@ pub(crate) fn holder_id(client: ClientId, dir: &StateDir) -> ClientId {
 
 /// Whether both ids belong to one state directory or to copies of it. Older versions use the client id itself as holder
 /// id.
-pub fn are_related(one: ClientId, other: ClientId) -> bool {
+pub(crate) fn are_related(one: ClientId, other: ClientId) -> bool {
     one.as_bytes()[..SHARED_BYTES] == other.as_bytes()[..SHARED_BYTES]
 }
 
@@ -61,7 +61,8 @@ pub(crate) async fn acquire_at_start(
     key: &VolumeKey,
 ) -> Result<HeldLease, MountError> {
     let begun = Instant::now();
-    let mut first_seen = None;
+    let mut last_seen = None;
+    let mut extensions = 0;
     loop {
         let reason = match acquire_with_key(cluster, volume, id, false, key).await {
             Err(MountError::Metad {
@@ -79,22 +80,24 @@ pub(crate) async fn acquire_at_start(
                 Some("acquire the lease of a shared volume without --shared")
             }
             Some(lease) if !are_related(lease.client, id) => Some("acquire the volume's lease"),
-            Some(lease) if first_seen.is_none() => {
+            Some(lease) if last_seen.is_none() => {
                 tracing::info!(
                     holder = lease.holder,
                     "the lease was acquired before a reboot or by a copy of this state directory; waiting until it \
                      expires"
                 );
-                first_seen = Some(lease);
+                last_seen = Some(lease);
                 None
             }
-            // A new leader shows an earlier end of the lease, which is no renewal.
             Some(lease)
-                if first_seen
+                if last_seen
                     .as_ref()
-                    .is_some_and(|first: &Lease| lease.expires_ms > first.expires_ms) =>
+                    .is_some_and(|last: &Lease| lease.expires_ms > last.expires_ms) =>
             {
-                Some(
+                last_seen = Some(lease);
+                extensions += 1;
+                // A new leader extends the lease once, which is no renewal.
+                (extensions > 1).then_some(
                     "acquire the lease from a running mount whose state directory is a copy of this one",
                 )
             }

@@ -1,10 +1,11 @@
 //! Watches who writes the volume. A standby takes over when the lease ends, and a writer hands over when it is asked
-//! to.
+//! to, or when its home is no longer the main one.
 
 use super::FOLLOWER_CACHE_MAX;
 use super::Session;
-use super::handover::HandoverError;
+use super::handover::{HandoverError, Recipient};
 use super::renewal::KeptLease;
+use super::role::main_home::{HomeMountKind, MainHome, NamedWriter};
 use super::role::{Duty, Role, RoleEvent, WriterFacts};
 use super::view::VolumeView;
 use crate::error::MountError;
@@ -31,6 +32,8 @@ pub(super) struct Succession {
     was_handed_over: AtomicBool,
     is_handing_over: AtomicBool,
     takeover_failure: Mutex<Option<String>>,
+    /// Cancelled when the session has acquired a lease that only a new mount can use.
+    pub(super) needs_new_mount: CancellationToken,
 }
 
 impl Succession {
@@ -84,6 +87,7 @@ impl Session {
                 continue;
             }
             self.notice_successor(&view).await;
+            self.accept_restore();
             match self
                 .mount
                 .role
@@ -91,8 +95,13 @@ impl Session {
             {
                 None => {}
                 Some(Duty::EndRequest) => self.end_request().await,
-                Some(Duty::HandOver) => {
-                    let outcome = self.hand_over(&view, &write_back, cancelled).await;
+                Some(Duty::Release) => self.release_again().await,
+                Some(duty @ (Duty::HandOver | Duty::StepDown)) => {
+                    let to = match duty {
+                        Duty::StepDown => Recipient::MainHome,
+                        _ => Recipient::Standby,
+                    };
+                    let outcome = self.hand_over(to, &view, &write_back, cancelled).await;
                     self.succession
                         .is_handing_over
                         .store(false, Ordering::Release);
@@ -129,18 +138,75 @@ impl Session {
         let successor = view.successor();
         let is_free = view.volume.lease.is_none()
             && successor.is_none_or(|client| client == self.terms.holder_id);
+        let is_named = view.volume.lease.is_some() && view.volume.epoch == self.epoch();
         WriterFacts {
+            must_step_down: is_named
+                && view.main == MainHome::Elsewhere
+                && self.terms.home_kind() == Some(HomeMountKind::InPlace),
             handover_requested: successor.is_some() && view.volume.epoch == self.epoch(),
             request_is_settled: view
                 .tail
                 .handover
                 .is_some_and(|request| request.epoch < self.epoch()),
             lease_may_be_free: match self.mount.disk.problem_of_standby() {
-                _ if self.terms.never_leads => false,
+                _ if self.terms.never_leads || !self.may_ask_for_lease(view) => false,
                 None => is_free || lease_changed_at.elapsed() > ASK_AFTER,
                 Some(_) => lease_changed_at.elapsed() > ASK_LAST_AFTER,
             },
         }
+    }
+
+    /// Whether the rule of the main home, if the session has one, lets it become the writer.
+    pub(super) fn may_ask_for_lease(&self, view: &VolumeView) -> bool {
+        let began_anew = self.context.cluster.began_anew();
+        let writer = NamedWriter::of(
+            &view.volume,
+            self.terms.holder_id,
+            view.successor(),
+            began_anew,
+        );
+        self.terms
+            .home_kind()
+            .is_none_or(|kind| kind.may_ask_for_lease(view.main, writer))
+    }
+
+    /// Does what a start does after a restore of metad, once the follower of a home has found its head in the volume.
+    /// It has nothing to push again then, and may become the writer.
+    fn accept_restore(&self) {
+        let began_anew = self
+            .following
+            .replica
+            .checked_restore
+            .load(Ordering::Acquire);
+        let mut file = self.client_file.lock();
+        let store = self.local();
+        if !self.terms.is_unshared_home()
+            || began_anew <= file.began_anew()
+            || store.unpushed_bytes() > 0
+        {
+            return;
+        }
+        file.set_began_anew(began_anew);
+        block_in_place(|| {
+            store.catalog().unverified().keep_all(store, began_anew);
+            if let Err(error) = file.save(store.dir()) {
+                tracing::warn!(%error, "the next mount compares its state with the restored metadata again");
+            }
+        });
+        self.mount.cache.compared(began_anew);
+    }
+
+    /// If this call fails, the next view shows the lease again.
+    async fn release_again(&self) {
+        let release = Mutation::ReleaseLease {
+            volume: self.volume.id,
+            epoch: self.epoch(),
+        };
+        let _ = self
+            .context
+            .cluster
+            .mutate(release, lease::RELEASE_DEADLINE)
+            .await;
     }
 
     async fn report_handover(&self, view: &VolumeView, outcome: Result<(), HandoverError>) {
@@ -148,7 +214,7 @@ impl Session {
             return tracing::info!("this mount has handed the volume over and is read-only now");
         };
         tracing::warn!(%error, "the handover failed; this mount stays the writer");
-        if self.views.borrow().successor() == view.successor() {
+        if view.successor().is_some() && self.views.borrow().successor() == view.successor() {
             self.end_request().await;
         }
     }
@@ -203,7 +269,17 @@ impl Session {
     ) -> Result<(), MountError> {
         // A rollback leaves the volume without a lease, and the follower may not have noticed the rollback yet.
         self.rollbacks.is_abandoned_at(view.volume.epoch).await?;
-        self.check_standby(view)?;
+        let is_home = self.terms.is_unshared_home();
+        if is_home && (self.rollbacks.is_abandoned() || !self.mount.cache.may_evict()) {
+            // Either the follower soon finds its head in the volume, or the session is at a dead end.
+            return Ok(());
+        }
+        let needs_new_mount = is_home
+            && (self.terms.home_kind() == Some(HomeMountKind::Fixed)
+                || self.local().unpushed_bytes() > 0);
+        if !needs_new_mount {
+            self.check_standby(view)?;
+        }
         let cluster = &self.context.cluster;
         let key = self.context.key.lock().clone();
         let acquired = lease::acquire_with_key(
@@ -217,6 +293,11 @@ impl Session {
         let Some(lease) = lease::if_free(acquired)? else {
             return Ok(());
         };
+        if needs_new_mount {
+            // The next mount has the same holder id, and so gets the lease at once.
+            self.succession.needs_new_mount.cancel();
+            return Ok(());
+        }
         // A writer that was asked for a handover may have released its lease since the view was read, or it may have
         // died. Only a lease that was not renewed for its whole lifetime can have expired.
         let was_handed_over = view.volume.lease.is_none()

@@ -6,6 +6,7 @@
 //! applied. After a rollback, the follower keeps its state for good.
 
 use super::deferred_checkpoint::{DEFERRED_BYTES_MIN, DeferredCheckpoint, drop_replaced};
+use super::role::dead_end::ShownHistory;
 use super::rollback::RollbackWatch;
 use super::view::VolumeView;
 use crate::cluster::{records_after, records_from};
@@ -30,6 +31,7 @@ use qsfs_zstor::id::{ClientId, DatafileId, Epoch, Stream};
 use qsfs_zstor::record::EncodingRecord;
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 use tokio::sync::{Mutex, watch};
 use tokio::task::block_in_place;
@@ -53,6 +55,10 @@ pub(super) struct FollowerReplica {
     /// The newest epoch of the volume that is known to continue the history of the namespace.
     pub(super) checked_epoch: watch::Sender<Epoch>,
     pub(super) deferred: Arc<DeferredCheckpoint>,
+    /// The last restore of metad that the follower has lived through, and after which the volume still had its head.
+    pub(super) checked_restore: AtomicU64,
+    /// What the follower has found since that restore.
+    history: parking_lot::Mutex<ShownHistory>,
 }
 
 /// The part of a session that follows another writer. It rests while the session writes.
@@ -89,7 +95,17 @@ impl FollowerReplica {
             receiver: TailReceiver::new(&context.store, namespace).into(),
             checked_epoch: watch::Sender::new(context.epoch.get()),
             deferred: Arc::default(),
+            checked_restore: AtomicU64::default(),
+            history: ShownHistory::Continues.into(),
         })
+    }
+
+    /// Returns how the namespace relates to the volume, as far as the follower has found out.
+    pub(super) fn history(&self) -> ShownHistory {
+        match self.receiver.try_lock().map(|receiver| receiver.check()) {
+            Some(Err(_)) => ShownHistory::Lost,
+            _ => *self.history.lock(),
+        }
     }
 }
 
@@ -157,6 +173,7 @@ impl Follower {
         replica: &Arc<FollowerReplica>,
         head: DatafileId,
     ) -> Self {
+        *replica.history.lock() = ShownHistory::Continues;
         *replica.receiver.lock() = TailReceiver::new(&context.store, namespace);
         Self {
             context: context.clone(),
@@ -213,8 +230,10 @@ impl Follower {
             }
         }
         if self.receiver().is_ahead_of_restore() {
+            *self.replica.history.lock() = ShownHistory::Ahead;
             return Err(self.ahead_of_restore());
         }
+        *self.replica.history.lock() = ShownHistory::Continues;
         Ok(())
     }
 
@@ -285,6 +304,7 @@ impl Follower {
             return Ok(());
         }
         if volume.head.datafile < head {
+            *self.replica.history.lock() = ShownHistory::Lost;
             return Err(self.ahead_of_restore());
         }
         if let Some(local) = self.context.store.catalog().get(head) {
@@ -292,12 +312,16 @@ impl Follower {
             let records = records.map_err(MountError::metad("list the volume's records"))?;
             let known = records.first().map(|one| (one.stream, one.plain_bytes));
             if known != Some((Stream::Meta, local.bytes)) {
+                *self.replica.history.lock() = ShownHistory::Lost;
                 return Err(self.ahead_of_restore());
             }
         }
         self.began_anew = began_anew;
         self.reader = TailReader::new(TailLink::of(&self.context));
         self.receiver().note_restore();
+        self.replica
+            .checked_restore
+            .store(began_anew, Ordering::Release);
         Ok(())
     }
 

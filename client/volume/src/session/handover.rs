@@ -10,6 +10,7 @@ use super::Session;
 use super::SyncError;
 use super::follower::FollowerAge;
 use super::role::RoleEvent;
+use super::role::main_home::MainHome;
 use super::view::VolumeView;
 use crate::backlog::WaitLimit;
 use crate::error::MountError;
@@ -57,15 +58,37 @@ pub(super) enum HandoverError {
     Role(#[from] MountError),
 }
 
+/// For whom a writer steps down.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Recipient {
+    /// The standby that a request names, if it can take over.
+    Standby,
+    /// The main home, whether or not a mount runs there.
+    MainHome,
+}
+
+impl Recipient {
+    fn is_withdrawn(self, view: &VolumeView) -> bool {
+        match self {
+            Self::Standby => view.successor().is_none(),
+            Self::MainHome => view.main == MainHome::Here,
+        }
+    }
+}
+
 impl Session {
-    /// Pushes everything and releases the lease, if the standby can take over.
+    /// Pushes everything and releases the lease.
     pub(super) async fn hand_over(
         &self,
+        to: Recipient,
         view: &VolumeView,
         write_back: &(impl Fn() + Sync),
         cancelled: &CancellationToken,
     ) -> Result<(), HandoverError> {
         let accepted = async || {
+            if to == Recipient::MainHome {
+                return Ok(());
+            }
             let accepted = cancelled
                 .run_until_cancelled(self.until_successor_accepts())
                 .await;
@@ -75,7 +98,8 @@ impl Session {
         self.succession.begin_handover();
         for _ in 0..EARLY_PUSHES_MAX {
             let begun = Instant::now();
-            self.push_for_handover(EARLY_STALL_MAX, cancelled).await?;
+            self.push_for_handover(to, EARLY_STALL_MAX, cancelled)
+                .await?;
             if begun.elapsed() < QUICK_PUSH {
                 break;
             }
@@ -90,7 +114,7 @@ impl Session {
             .ok_or(HandoverError::MountEnds)?;
         let outcome = async {
             self.change_role(RoleEvent::WritesPaused, view).await?;
-            let pushed = self.push_for_handover(LAST_STALL_MAX, cancelled).await;
+            let pushed = self.push_for_handover(to, LAST_STALL_MAX, cancelled).await;
             let event = match pushed {
                 Ok(()) => RoleEvent::AllPushed,
                 Err(_) => RoleEvent::LastPushFailed,
@@ -109,6 +133,7 @@ impl Session {
 
     async fn push_for_handover(
         &self,
+        to: Recipient,
         stall_max: Duration,
         cancelled: &CancellationToken,
     ) -> Result<(), HandoverError> {
@@ -116,7 +141,7 @@ impl Session {
         let pushing = self.sync_within(WaitLimit::NoProgressFor(stall_max), true, &|_| {});
         tokio::select! {
             pushed = pushing => Ok(pushed.map(drop)?),
-            _ = views.wait_for(|view| view.successor().is_none()) => Err(HandoverError::Withdrawn),
+            _ = views.wait_for(|view| to.is_withdrawn(view)) => Err(HandoverError::Withdrawn),
             () = cancelled.cancelled() => Err(HandoverError::MountEnds),
         }
     }
@@ -138,7 +163,11 @@ impl Session {
                 .or_else(|| self.mount.disk.problem_of_standby())
                 .or_else(|| self.succession.takeover_failure())
         };
-        let standby = self.terms.tail.standby && !self.terms.never_leads;
+        let standby = match self.terms.is_unshared_home() {
+            // Others count on a standby to take over by itself, so a home is reported as one only while it tries to.
+            true => self.may_ask_for_lease(&view) && self.succession.takeover_failure().is_some(),
+            false => self.terms.tail.standby && !self.terms.never_leads,
+        };
         let problem = (self.mount.gap.clone())
             .or_else(|| standby.then(obstacle)?)
             .unwrap_or(age.problem);

@@ -1,6 +1,7 @@
 //! The first steps of a session: reads the volume and the records that recovery needs, and recovers the state
 //! directory.
 
+use super::role::main_home::MainHome;
 use super::rollback::rollback_epoch;
 use super::view::VolumeView;
 use super::{SessionParts, fitted_settings};
@@ -46,6 +47,7 @@ impl MountInputs {
         parts: &mut SessionParts,
         lease: Option<&HeldLease>,
         standby: bool,
+        is_unshared_home: bool,
     ) -> Result<Self, MountError> {
         let begun = Instant::now();
         let cluster = Arc::clone(&parts.cluster);
@@ -92,10 +94,12 @@ impl MountInputs {
         let local = LocalHistory::read(&parts.media, &parts.dir)?;
         // After a takeover by another home, a reader must not show a history that the cluster has given up.
         let holder = volume.lease.as_ref().map(|held| held.client);
-        let has_successor = parts.client_file.epoch().0 < began_anew
+        let known = parts.client_file.epoch();
+        let has_successor = (known.0 < began_anew || (is_unshared_home && known < volume.epoch))
             && holder.is_some_and(|holder| !are_related(holder, parts.client));
+        // The mount of a home may lack the lease although nobody else has it, and can then push its changes later.
         let superseded = local.has_unpushed()
-            && (((standby || has_successor) && lease.is_none())
+            && ((((standby && !is_unshared_home) || has_successor) && lease.is_none())
                 || has_other_writer(parts.client, parts.client_file.epoch(), &view, &records)
                 || block_in_place(|| has_forked(&local, volume.head, &records, began_anew)));
         let mut recovered = recover_as(from.clone(), superseded || is_abandoned).await?;
@@ -122,7 +126,7 @@ impl MountInputs {
         // Save the epoch only now: if it were saved earlier, an interrupted recovery would look complete. A follower
         // has the state at the head, and perhaps changes that its own client never pushed. So it saves the epoch of the
         // head or of the last rollback, not the epoch of the current writer.
-        let known = parts.client_file.epoch().max(rollback_epoch);
+        let known = known.max(rollback_epoch);
         let followed = head.map_or(known, |head| head.epoch.max(known));
         let epoch = lease.map_or(followed, |lease| lease.epoch.get());
         parts.client_file.set_epoch(epoch);
@@ -171,6 +175,7 @@ impl MountInputs {
                 ..parts.volume.clone()
             },
             tail: VolumeTail::default(),
+            main: MainHome::Unknown,
             asked: Instant::now(),
         };
         let began_anew = parts.client_file.began_anew();

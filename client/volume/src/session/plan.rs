@@ -5,11 +5,12 @@ use super::follower::{Follower, FollowerReplica, Following};
 use super::inputs::MountInputs;
 use super::mount::{Mount, report_gap};
 use super::renewal::KeptLease;
+use super::role::main_home::{HomeMountKind, HomeRule, NamedWriter};
 use super::role::owner::RoleOwner;
 use super::role::{RoleEvent, RoleSettings};
 use super::rollback::RollbackWatch;
 use super::stranded::StrandedReporter;
-use super::view::VolumeView;
+use super::view::{VolumeView, read_main_home};
 use super::{Session, SessionParts, SuspendedSession, disk_watch, must_close_gap, snapshots};
 use crate::backends::Backends;
 use crate::cache::Cache;
@@ -71,6 +72,18 @@ pub(super) struct SessionTerms {
     pub(super) answers_from_tail: bool,
     /// See [`qsfs_shared::SharedOptions::never_leads`].
     pub(super) never_leads: bool,
+    pub(super) home: Option<HomeRule>,
+}
+
+impl SessionTerms {
+    pub(super) fn home_kind(&self) -> Option<HomeMountKind> {
+        self.home.as_ref().map(|home| home.kind)
+    }
+
+    pub(super) fn is_unshared_home(&self) -> bool {
+        self.home_kind()
+            .is_some_and(|kind| kind != HomeMountKind::Shared)
+    }
 }
 
 /// Everything that decides how a session begins.
@@ -80,6 +93,8 @@ pub(crate) struct SessionPlan<'a> {
     pub(crate) start: Start<'a>,
     /// Set for a shared mount, which must be a standby.
     pub(crate) sharing: Option<SharedOptions>,
+    /// Set for the mount of a home, which becomes a standby.
+    pub(crate) home: Option<HomeRule>,
     /// Whether the cache evicts only for a full disk until [`Session::start_pins`] has found the pinned data.
     pub(crate) awaits_pins: bool,
 }
@@ -92,6 +107,7 @@ impl SessionPlan<'_> {
             tail,
             start: Start::Online,
             sharing: None,
+            home: None,
             awaits_pins: true,
         }
     }
@@ -99,6 +115,8 @@ impl SessionPlan<'_> {
     /// Recovers the volume, takes the first role and starts all tasks.
     pub(crate) async fn begin(mut self) -> Result<Session, MountError> {
         self.check_queue()?;
+        self.tail.standby |= self.home.is_some();
+        let is_unshared_home = self.home.is_some() && self.sharing.is_none();
         let lease = self.acquire_lease().await?;
         let mut kept = lease
             .clone()
@@ -109,7 +127,15 @@ impl SessionPlan<'_> {
         }
         let inputs = match self.start {
             Start::Offline(_) => MountInputs::offline(&self.parts)?,
-            _ => MountInputs::gather(&mut self.parts, lease.as_ref(), self.tail.standby).await?,
+            _ => {
+                MountInputs::gather(
+                    &mut self.parts,
+                    lease.as_ref(),
+                    self.tail.standby,
+                    is_unshared_home,
+                )
+                .await?
+            }
         };
         let view = inputs.view.clone();
         let (mut session, events) = self.assemble(inputs, lease.as_ref())?;
@@ -167,6 +193,24 @@ impl SessionPlan<'_> {
         }
     }
 
+    async fn may_ask_for_lease(&self) -> Result<bool, MountError> {
+        let Some(home) = &self.home else {
+            return Ok(true);
+        };
+        let cluster = self.parts.cluster.as_ref();
+        let main = read_main_home(cluster, home).await;
+        let main = main.map_err(MountError::metad("look up the main home"))?;
+        // The first lookup may have been answered by a copy.
+        let view = VolumeView::read(cluster, self.parts.volume.id).await?;
+        let writer = NamedWriter::of(
+            &view.volume,
+            self.holder_id(),
+            view.successor(),
+            cluster.began_anew(),
+        );
+        Ok(home.kind.may_ask_for_lease(main, writer))
+    }
+
     /// Returns `None` if the session does not begin as the writer.
     async fn acquire_lease(&self) -> Result<Option<HeldLease>, MountError> {
         let SessionParts {
@@ -188,6 +232,7 @@ impl SessionPlan<'_> {
                 _ => None,
             },
             Start::Online if self.parts.read_only || self.never_leads() => None,
+            Start::Online if !self.may_ask_for_lease().await? => None,
             Start::Online if self.parts.takeover => Some(at_once(true).await?),
             Start::Online if self.tail.standby => lease::if_free(at_start().await)?,
             Start::Online => Some(at_start().await?),
@@ -285,15 +330,7 @@ impl SessionPlan<'_> {
             mount,
             volume,
             client_file: Arc::new(parts.client_file.clone().into()),
-            terms: SessionTerms {
-                client: parts.client,
-                holder_id: self.holder_id(),
-                tail: options,
-                read_only: parts.read_only,
-                founder: parts.founder,
-                answers_from_tail: self.sharing.is_some_and(|sharing| !sharing.leader_async),
-                never_leads: self.never_leads(),
-            },
+            terms: self.terms(),
             following: Following::new(follower, replica, view.asked),
             succession: Succession::default(),
             shared: OnceLock::new(),
@@ -305,6 +342,19 @@ impl SessionPlan<'_> {
             rotating: tokio::sync::Mutex::default(),
         };
         Ok((session, opened.events))
+    }
+
+    fn terms(&self) -> SessionTerms {
+        SessionTerms {
+            client: self.parts.client,
+            holder_id: self.holder_id(),
+            tail: self.tail,
+            read_only: self.parts.read_only,
+            founder: self.parts.founder,
+            answers_from_tail: self.sharing.is_some_and(|sharing| !sharing.leader_async),
+            never_leads: self.never_leads(),
+            home: self.home.clone(),
+        }
     }
 
     fn open_cache(&self, context: &TransferContext, began_anew: u64) -> Arc<Cache> {
@@ -344,7 +394,15 @@ impl SessionPlan<'_> {
         };
         let filesystem = FileSystem::new(namespace, store, shown, parts.founder)?;
         // As on a standby, the front end of an offline writer must allow writes later, and expect other writers.
-        if self.tail.standby || (matches!(self.start, Start::Offline(_)) && !parts.read_only) {
+        let keeps_role = self.home.as_ref().is_some_and(|home| {
+            matches!(
+                home.kind,
+                HomeMountKind::Fixed | HomeMountKind::AwaitsLeader
+            )
+        });
+        if (self.tail.standby && !keeps_role)
+            || (matches!(self.start, Start::Offline(_)) && !parts.read_only)
+        {
             filesystem.set_standby();
         }
         if self.sharing.is_some() {
@@ -397,7 +455,15 @@ impl Session {
         };
         self.lease_acquired(kept, view).await?;
         if !has_gap {
-            self.change_role(RoleEvent::Prepared, view).await?;
+            match self.change_role(RoleEvent::Prepared, view).await {
+                // The files stay readable while the mount waits for the tail, or for the owner's word.
+                Err(MountError::TailUnreadable(_))
+                    if self.terms.home_kind() == Some(HomeMountKind::InPlace) =>
+                {
+                    return self.change_role(RoleEvent::TakeoverFailed, view).await;
+                }
+                prepared => prepared?,
+            }
             let wanted = must_close_gap(&self.recovery);
             self.mount
                 .checkpoint_wanted

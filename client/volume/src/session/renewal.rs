@@ -25,6 +25,8 @@ pub(super) struct KeptLease {
 
 impl KeptLease {
     pub(super) fn start(cluster: &Arc<dyn Cluster>, lease: HeldLease) -> Self {
+        // A copy may lack commits and parts of the tail, so a writer must not act on its answers.
+        cluster.forbid_copies(true);
         let renewal = Arc::new(LeaseRenewal::new(Arc::clone(cluster)));
         let [reported, refusing, outdated] = [(); 3].map(|()| Arc::clone(&renewal));
         let refused = move |current| {
@@ -62,6 +64,7 @@ impl KeptLease {
 impl Drop for KeptLease {
     fn drop(&mut self) {
         self.stop_renewing();
+        self.renewal.cluster.forbid_copies(false);
         if !self.confirmed
             && let Ok(runtime) = tokio::runtime::Handle::try_current()
         {

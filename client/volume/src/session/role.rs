@@ -11,6 +11,8 @@
 //! A session whose journal has a gap is `Halted` instead of taking over. `Superseded` leads from every role to
 //! `Fenced`, which is final.
 //!
+//! The mount of a home is a standby that also obeys [`main_home`]. [`dead_end`] says when no role is left.
+//!
 //! A session that begins without the cluster reaches the same roles later:
 //!
 //! ```text
@@ -21,6 +23,8 @@
 //!                       '----- CannotContinue -> Outdated
 //! ```
 
+pub(super) mod dead_end;
+pub(crate) mod main_home;
 pub(super) mod owner;
 #[cfg(test)]
 mod tests;
@@ -123,14 +127,20 @@ pub(super) struct WriterFacts {
     pub(super) handover_requested: bool,
     /// A handover request from an earlier epoch still exists, although that handover is over.
     pub(super) request_is_settled: bool,
-    /// Nobody holds the lease, or its holder has not renewed it for a while.
+    /// Nobody holds the lease, or its holder has not renewed it for a while, and the session may ask for it.
     pub(super) lease_may_be_free: bool,
+    /// The lease names this session, whose home is no longer the main one.
+    pub(super) must_step_down: bool,
 }
 
 /// What a session must do about the writer of its volume.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Duty {
     HandOver,
+    /// Push everything and release the lease, for whichever mount the main home has.
+    StepDown,
+    /// Repeat a release of the lease that has not reached metad.
+    Release,
     /// Tell `qsfs volume handover` that its request is settled.
     EndRequest,
     TakeOver,
@@ -223,6 +233,10 @@ impl Role {
             Self::Pushing | Self::Writer | Self::Halted if facts.request_is_settled => {
                 Some(Duty::EndRequest)
             }
+            Self::Pushing | Self::Writer if facts.must_step_down => Some(Duty::StepDown),
+            Self::Follower {
+                awaits_successor: true,
+            } if facts.must_step_down => Some(Duty::Release),
             Self::Follower { awaits_successor }
                 if facts.lease_may_be_free && (settings.standby || awaits_successor) =>
             {

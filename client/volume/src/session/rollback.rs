@@ -82,6 +82,11 @@ impl RollbackWatch {
             .max(Epoch(self.cluster.began_anew()))
     }
 
+    /// Whether the last known rollback began this epoch.
+    pub(super) fn has_begun(&self, epoch: Epoch) -> bool {
+        epoch != Epoch(0) && self.seen.lock().rollback == epoch
+    }
+
     /// Whether the volume was rolled back since the last restore of metad.
     fn is_after_restore(&self) -> bool {
         self.seen.lock().rollback.0 > self.cluster.began_anew()

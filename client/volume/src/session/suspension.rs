@@ -42,6 +42,9 @@ pub struct SuspendedSession {
     pub(crate) limits: LimitsChange,
     #[serde(default)]
     pub(crate) shared: Option<SuspendedMount>,
+    /// Whether the kernel's mount allows both roles. Version 0.9.0 does not send this.
+    #[serde(default)]
+    pub(crate) can_change_role: bool,
 }
 
 /// Why no other session could continue now.
@@ -205,6 +208,7 @@ impl Session {
             in_use,
             limits: self.commanded_limits(),
             shared,
+            can_change_role: !self.filesystem.is_exclusive() && !self.filesystem.is_read_only(),
         })
     }
 

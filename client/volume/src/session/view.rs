@@ -3,6 +3,7 @@
 use super::mount::Mount;
 use super::offline::waiting_text;
 use super::role::Role;
+use super::role::main_home::{HomeRule, MainHome};
 use super::{Session, fitted_settings};
 use crate::cluster::Cluster;
 use crate::error::MountError;
@@ -33,6 +34,8 @@ const HANDOVER_EVERY: Duration = Duration::from_millis(50);
 pub(super) struct VolumeView {
     pub(super) volume: Volume,
     pub(super) tail: VolumeTail,
+    /// Only the regular polls of a session with a home find this out.
+    pub(super) main: MainHome,
     pub(super) asked: Instant,
 }
 
@@ -70,6 +73,40 @@ fn current_index(cluster: &dyn Cluster) -> Option<u64> {
     confirmed.filter(|_| confirmed == cluster.applied_index())
 }
 
+/// Asks where the main home is.
+pub(super) async fn read_main_home(
+    cluster: &dyn Cluster,
+    home: &HomeRule,
+) -> Result<MainHome, MetadError> {
+    Ok(match cluster.main_location().await? {
+        _ if cluster.reads_copy() => MainHome::Unknown,
+        Some(main) if main != home.location => MainHome::Elsewhere,
+        _ => MainHome::Here,
+    })
+}
+
+impl LastRead<MainHome> {
+    /// Asks only if the log has grown. Its index says nothing if the cluster has started again since `began_anew`.
+    async fn poll(
+        &mut self,
+        cluster: &dyn Cluster,
+        home: Option<&HomeRule>,
+        began_anew: u64,
+    ) -> MainHome {
+        let Some(home) = home.filter(|_| !cluster.reads_copy()) else {
+            return MainHome::Unknown;
+        };
+        self.0
+            .take_if(|(_, main)| *main == MainHome::Unknown || cluster.began_anew() != began_anew);
+        let main = self.update(
+            cluster,
+            cluster.applied_index(),
+            read_main_home(cluster, home),
+        );
+        main.await.unwrap_or(MainHome::Unknown)
+    }
+}
+
 impl VolumeView {
     pub(super) async fn read(cluster: &dyn Cluster, id: VolumeId) -> Result<Self, MountError> {
         Self::read_with(cluster.tail(id), &mut LastRead(None), cluster, id).await
@@ -96,6 +133,7 @@ impl VolumeView {
         Ok(Self {
             volume,
             tail,
+            main: MainHome::Unknown,
             asked,
         })
     }
@@ -168,10 +206,12 @@ impl Session {
         let fetcher = Arc::clone(&self.fetcher);
         let age = self.following.age.clone();
         let is_retained = context.cluster.retained_state().is_some();
+        let home = self.terms.home.clone();
         let watching = async move {
             let mut failed_polls = FailedPolls::default();
             let mut last_volume = LastRead(None);
             let mut last_tail = LastRead(None);
+            let mut last_main = LastRead(None);
             let cluster = context.cluster.as_ref();
             let id = context.volume;
             let began_anew = cluster.began_anew();
@@ -242,6 +282,7 @@ impl Session {
                 if is_snapshot {
                     view.tail.log.segments.clear();
                 }
+                view.main = last_main.poll(cluster, home.as_ref(), began_anew).await;
                 views.send_replace(view);
             }
         };

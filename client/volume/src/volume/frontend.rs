@@ -21,6 +21,12 @@ pub trait Frontend: Send + Sync + 'static {
         Ok(0)
     }
 
+    /// Shows programs whether the mount of a home writes now. The call is repeated after a failure.
+    #[doc(hidden)]
+    fn show_role(&self, _writes: bool) -> io::Result<()> {
+        Ok(())
+    }
+
     /// Stops serving programs, because `qsfs umount` has asked for that. The front end then closes the volume.
     fn detach(&self) -> Result<(), DetachError> {
         Err(DetachError::Failed(

@@ -3,6 +3,7 @@
 use crate::backlog::WaitLimit;
 use crate::control::{LimitsChange, Progress};
 use crate::session::SuspendedSession;
+use crate::session::role::main_home::{HomeMountKind, HomeRule};
 use crate::tail::TailOptions;
 use qsfs_proto::context::Context;
 use qsfs_zstor::id::VolumeName;
@@ -60,6 +61,12 @@ pub struct VolumeOptions {
     pub stop_serving: CancellationToken,
     /// The volume of another process, which this volume continues. `takeover` and `allow_offline` have no effect.
     pub inherited: Option<Arc<InheritedVolume>>,
+    /// Makes the volume a standby that writes while its home is the main one.
+    #[doc(hidden)]
+    pub home: Option<HomeRule>,
+    /// A standby cancels this token if it cannot continue, so that it must be closed and opened again.
+    #[doc(hidden)]
+    pub dead_end: Option<CancellationToken>,
     /// Set if the volume belongs to a [`super::SharedVolume`].
     pub(super) shared: Option<qsfs_shared::SharedOptions>,
 }
@@ -76,6 +83,21 @@ impl InheritedVolume {
     pub const fn new(session: SuspendedSession, lock: File) -> Self {
         Self { session, lock }
     }
+
+    /// Returns the kind in which the mount of a home continues this volume. `wants_sharing` is what its options say.
+    #[doc(hidden)]
+    pub const fn home_kind(&self, wants_sharing: bool) -> HomeMountKind {
+        match (
+            self.session.shared.is_some(),
+            wants_sharing,
+            self.session.can_change_role,
+        ) {
+            (true, ..) => HomeMountKind::Shared,
+            (false, true, _) => HomeMountKind::AwaitsLeader,
+            (false, false, true) => HomeMountKind::InPlace,
+            (false, false, false) => HomeMountKind::Fixed,
+        }
+    }
 }
 
 impl std::fmt::Debug for VolumeOptions {
@@ -88,6 +110,13 @@ impl std::fmt::Debug for VolumeOptions {
 }
 
 impl VolumeOptions {
+    /// Whether the front end is told of each role.
+    pub(super) fn shows_role(&self) -> bool {
+        self.home
+            .as_ref()
+            .is_some_and(|home| home.kind == HomeMountKind::InPlace)
+    }
+
     /// Returns the options of a writer that has the default settings.
     pub fn new(volume: VolumeName, state_dir: impl Into<PathBuf>) -> Self {
         Self {
@@ -109,6 +138,8 @@ impl VolumeOptions {
             shutdown_timeout: SHUTDOWN_TIMEOUT,
             stop_serving: CancellationToken::new(),
             inherited: None,
+            home: None,
+            dead_end: None,
             shared: None,
         }
     }

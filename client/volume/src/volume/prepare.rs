@@ -68,6 +68,7 @@ pub(super) async fn begin_session(
         let parts = setup.look_up(Arc::new(setup.metad.clone())).await?;
         let plan = SessionPlan {
             start: Start::After(&inherited.session),
+            home: options.home.clone(),
             sharing: options.shared,
             ..SessionPlan::new(parts, options.tail)
         };
@@ -93,6 +94,7 @@ pub(super) async fn begin_session(
         .await
         .map_err(|error| with_obstacle(error, obstacle))?;
     let plan = SessionPlan {
+        home: options.home.clone(),
         sharing: options.shared,
         ..SessionPlan::new(parts, options.tail)
     };
@@ -109,6 +111,17 @@ pub(super) async fn check(options: &VolumeOptions) -> Result<(), MountError> {
         file.check(&dir, setup.context.cluster(), volume.id)?;
     }
     setup.kit_for(&volume).map(drop)
+}
+
+/// Whether the mount of a home finds no leader, but the copy of the metadata at the second home.
+pub async fn finds_only_copy(options: &VolumeOptions) -> Result<bool, MountError> {
+    let dir = StateDir::new(&options.state_dir);
+    let metad = LocalSetup::load(options, &dir, false)?.metad;
+    metad
+        .homes()
+        .await
+        .map_err(MountError::metad("look up the main home"))?;
+    Ok(metad.reads_copy())
 }
 
 /// Begins the session of a retained state. It is a follower of a volume that never changes.
@@ -176,7 +189,10 @@ impl<'a> LocalSetup<'a> {
         } else {
             context
         };
-        if !options.read_only && options.retained_state.is_none() {
+        // A read-only kit is enough for a home that is not the main one.
+        let may_only_read =
+            options.read_only || (options.home.is_some() && options.shared.is_none());
+        if !may_only_read && options.retained_state.is_none() {
             certificate::check_may_write(&kit, context.identity())?;
         }
         if !allow_expired {
@@ -199,7 +215,7 @@ impl<'a> LocalSetup<'a> {
         let metad = keeping_addresses(context.clone(), options, dir)
             .client_with(&identity, id, Timing::default())
             .map_err(MountError::metad("connect to metad"))?;
-        let metad = match options.read_only {
+        let metad = match options.read_only || options.home.is_some() {
             true => metad.reading_copies(),
             false => metad,
         };

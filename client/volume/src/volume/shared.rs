@@ -196,11 +196,9 @@ impl SharedVolume {
         session.cache().set_max_age(self.options.cache_max_age);
         session.set_shared_mount(&self.mount);
         let identity = services.identity.clone();
-        let handler = current.volume.serve(
-            services,
-            self.host.frontend.clone(),
-            &self.options.stop_serving,
-        )?;
+        let handler = current
+            .volume
+            .serve(services, self.host.frontend.clone(), &self.options)?;
         self.host.attach(handler, &identity)?;
         let (host, mount) = (Arc::clone(&self.host), Arc::clone(&self.mount));
         let kit = self

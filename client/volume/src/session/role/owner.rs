@@ -296,8 +296,14 @@ impl Session {
         let namespace = self.filesystem.namespace();
         let epoch = self.epoch();
         let has_whole_tail = std::mem::take(&mut self.role_state().has_whole_tail);
+        // At a home, the option means the tail that the mount finds at its start, and not those of later takeovers.
+        let is_meant = self.terms.home.is_none() || epoch == self.volume.epoch;
         let may_discard = match self.terms.tail {
-            options if options.discard_unreadable || has_whole_tail => MayDiscard::Everything,
+            options if (options.discard_unreadable && is_meant) || has_whole_tail => {
+                MayDiscard::Everything
+            }
+            // The owner has chosen to go back to a safe state, whose tail the agents may have deleted long ago.
+            _ if self.rollbacks.has_begun(view.tail.log.epoch) => MayDiscard::NotRequired,
             // Only a person may decide to lose data.
             options if options.standby => MayDiscard::Nothing,
             _ => MayDiscard::NotRequired,
@@ -392,7 +398,10 @@ impl Session {
             "it has handed the volume over, and was not mounted with --standby; mount it again";
         self.following.age.send_modify(|age| {
             age.current_at = Instant::now();
-            age.problem = problem.to_owned();
+            age.problem = match self.terms.tail.standby {
+                true => String::new(),
+                false => problem.to_owned(),
+            };
         });
         // Evict the datafiles after the head, because the next writer may use their ids again if they were released.
         for file in store

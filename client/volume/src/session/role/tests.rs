@@ -110,10 +110,16 @@ proptest! {
         events in prop::collection::vec(prop::sample::select(&EVENTS[..]), 0..200),
         superseded_at in 0..400_usize,
         standby in any::<bool>(),
+        must_step_down in any::<bool>(),
         has_gap in prop::bool::weighted(0.2),
     ) {
         let settings = RoleSettings { standby, has_gap };
-        let facts = WriterFacts { handover_requested: true, request_is_settled: true, lease_may_be_free: true };
+        let facts = WriterFacts {
+            handover_requested: !must_step_down,
+            request_is_settled: !must_step_down,
+            lease_may_be_free: true,
+            must_step_down,
+        };
         let mut model = Model::default();
         for (index, event) in events.into_iter().enumerate() {
             if index == superseded_at {
@@ -122,8 +128,8 @@ proptest! {
             }
             model.apply(event, settings);
             match model.role.duty(facts, settings) {
-                Some(Duty::TakeOver | Duty::Reconnect) => assert!(!model.lease && !model.fenced),
-                Some(Duty::HandOver | Duty::EndRequest) => assert!(model.lease && !model.fenced),
+                Some(Duty::TakeOver | Duty::Reconnect | Duty::Release) => assert!(!model.lease && !model.fenced),
+                Some(Duty::HandOver | Duty::EndRequest | Duty::StepDown) => assert!(model.lease && !model.fenced),
                 None => {}
             }
         }
@@ -140,6 +146,7 @@ fn a_writer_that_is_no_standby_takes_the_volume_back_only_until_its_successor_wr
         handover_requested: false,
         request_is_settled: false,
         lease_may_be_free: true,
+        must_step_down: false,
     };
     let mut model = Model::default();
     for event in [

@@ -9,6 +9,7 @@ use fuser::{Errno, FileHandle, FopenFlags, INodeNo, Notifier, OpenFlags, ReplyDa
 use qsfs_fs::filesystem::{ContentsRead, FsError};
 use qsfs_fs::namespace::{Attributes, Ino, Time};
 use qsfs_metrics::HistogramTimer;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 use tracing::Instrument;
@@ -139,7 +140,10 @@ impl Unshared {
         {
             // The kernel would write back whole pages, and so overwrite the end of an append-only file.
             FopenFlags::FOPEN_DIRECT_IO
-        } else if self.exclusive {
+        } else if self.exclusive
+            || self.filesystem.write_period()
+                == Some(self.parts.own_pages_period.load(Ordering::Acquire))
+        {
             FopenFlags::FOPEN_KEEP_CACHE
         } else {
             FopenFlags::empty()

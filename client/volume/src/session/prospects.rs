@@ -1,0 +1,100 @@
+//! Watches whether a standby can continue in place. [`super::role::dead_end`] has the decision.
+
+use super::Session;
+use super::role::Role;
+use super::role::dead_end::{DeadEnd, Prospects, ShownHistory};
+use super::rollback::rollback_epoch;
+use super::view::VolumeView;
+use crate::error::MountError;
+use qsfs_zstor::id::Epoch;
+use std::time::{Duration, Instant};
+
+/// The longest time between two looks. A writer gets no views without a leader.
+const LOOK_EVERY: Duration = Duration::from_secs(5);
+/// For how long a shared mount waits for a leader, before it gives way to a mount that reads the copy.
+const LEADER_WAIT_MAX: Duration = Duration::from_secs(15);
+
+impl Session {
+    /// Completes when only a new mount can go on.
+    pub(crate) async fn until_dead_end(&self) {
+        let reason = tokio::select! {
+            reason = self.find_dead_end() => reason,
+            () = self.succession.needs_new_mount.cancelled() => DeadEnd::OtherRole,
+        };
+        tracing::warn!("{reason}; the volume is mounted again");
+    }
+
+    async fn find_dead_end(&self) -> DeadEnd {
+        let mut views = self.views.subscribe();
+        let mut leaderless_since = None;
+        let mut owners_rollback_at = None;
+        loop {
+            let _ = tokio::time::timeout(LOOK_EVERY, views.changed()).await;
+            let view = views.borrow_and_update().clone();
+            let reads_copy = self.context.cluster.reads_copy();
+            leaderless_since = reads_copy.then(|| leaderless_since.unwrap_or_else(Instant::now));
+            let role = self.mount.role.get();
+            let Ok(history) = self
+                .shown_history(role, &view, &mut owners_rollback_at)
+                .await
+            else {
+                continue;
+            };
+            let prospects = Prospects {
+                kind: self.terms.home_kind(),
+                role,
+                history,
+                main: view.main,
+                may_ask_for_lease: self.may_ask_for_lease(&view),
+                is_exclusive: self.filesystem.is_exclusive(),
+                is_leader_gone: leaderless_since
+                    .is_some_and(|since| since.elapsed() > LEADER_WAIT_MAX),
+            };
+            if let Some(reason) = prospects.dead_end() {
+                return reason;
+            }
+        }
+    }
+
+    /// `owners_rollback_at` is the epoch at which the last rollback was found to be no takeover, which saves asking.
+    async fn shown_history(
+        &self,
+        role: Role,
+        view: &VolumeView,
+        owners_rollback_at: &mut Option<Epoch>,
+    ) -> Result<ShownHistory, MountError> {
+        let cluster = self.context.cluster.as_ref();
+        let volume = &view.volume;
+        if self.rollbacks.is_abandoned_at(volume.epoch).await? {
+            if *owners_rollback_at != Some(volume.epoch) {
+                let fallback = cluster.fallback_epoch(&volume.name).await;
+                let fallback =
+                    fallback.map_err(MountError::metad("look for a state that was set aside"))?;
+                if fallback == Some(rollback_epoch(cluster, volume.id).await?) {
+                    return Ok(ShownHistory::WentBack);
+                }
+                *owners_rollback_at = Some(volume.epoch);
+            }
+            return Ok(match self.mount.cache.may_evict() {
+                true => ShownHistory::RolledBack,
+                false => ShownHistory::Lost,
+            });
+        }
+        // A shared mount recovers from the loss of its lease by itself.
+        let is_overtaken = volume.epoch > self.epoch() && !self.filesystem.is_shared();
+        let history = match role {
+            Role::Fenced if is_overtaken => ShownHistory::Lost,
+            Role::Follower { .. } if is_overtaken && self.local().unpushed_bytes() > 0 => {
+                ShownHistory::Lost
+            }
+            Role::Follower { .. } => self.following.replica.history(),
+            _ => ShownHistory::Continues,
+        };
+        Ok(
+            match history == ShownHistory::Lost || self.mount.cache.may_evict() {
+                true => history,
+                false => ShownHistory::Uncompared,
+            },
+        )
+    }
+}

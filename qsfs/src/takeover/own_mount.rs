@@ -1,0 +1,127 @@
+//! The last step of a takeover: the mount of this machine becomes the writer.
+
+use super::{LOOK_EVERY, WAIT_MAX};
+use crate::machine::Machine;
+use crate::output::{notice, print};
+use anyhow::{Context as _, bail};
+use qsfs_admin::connection::ClusterConnection;
+use qsfs_fuse_client::fuse::MountedVolume;
+use qsfs_proto::api::{Handover, Lease, Mutation, Volume};
+use qsfs_proto::client::MetadClient;
+use qsfs_volume::control::{Client, Report, requests};
+use std::path::Path;
+use std::time::Duration;
+use tokio::time::{Instant, sleep, timeout};
+
+/// How long the mount may take to describe itself.
+const REPORT_WAIT_MAX: Duration = Duration::from_secs(5);
+
+/// Returns the volume of the mount that follows the main home, whatever its name is now.
+pub(super) async fn volume(client: &MetadClient, data: &Path) -> Option<Volume> {
+    let machine = Machine::load(data)
+        .ok()?
+        .filter(Machine::mount_follows_home)?;
+    match machine.volume_id {
+        Some(id) => client.volume_by_id(id).await.ok(),
+        None => client.volume(&machine.volume?).await.ok(),
+    }
+}
+
+/// Returns the lease if the leader shows it as ended.
+fn silent_writer<'a>(client: &MetadClient, volume: &'a Volume) -> Option<&'a Lease> {
+    volume
+        .lease
+        .as_ref()
+        .filter(|lease| lease.expires_ms < client.clock().dating_ms())
+}
+
+/// Names the writer that a takeover would shut out.
+pub(super) async fn warn_of_silent_writer(client: &MetadClient, data: &Path) {
+    if let Some(volume) = volume(client, data).await
+        && let Some(lease) = silent_writer(client, &volume)
+    {
+        notice(&format!(
+            "the writer {} of {} does not answer. With --apply, this machine takes its place, and what only that \
+             writer has becomes stranded data",
+            lease.holder.escape_debug(),
+            volume.name
+        ));
+    }
+}
+
+async fn report_of(dir: &Path) -> anyhow::Result<Report> {
+    let dir = dir.to_owned();
+    let asking = async {
+        let client = tokio::task::spawn_blocking(move || Client::find(&dir)).await??;
+        Ok(client.call(requests::Report).await?)
+    };
+    timeout(REPORT_WAIT_MAX, asking).await?
+}
+
+/// Fails with the reason unless the mount writes. Allows it to take the place of a silent writer.
+async fn make_writer(client: &MetadClient, data: &Path, dir: &Path) -> anyhow::Result<()> {
+    let mounted = MountedVolume::find(dir).context("nothing is mounted there")?;
+    let report = report_of(dir).await.context("its mount does not answer")?;
+    let volume = volume(client, data)
+        .await
+        .context("the cluster does not show its volume")?;
+    // A mount that must start again looks writable until it has noticed that.
+    let writes = match &report.shared {
+        Some(shared) => {
+            let rollback = client.retention(volume.id).await?.rollback_epoch;
+            shared.problem.is_empty() && report.epoch >= rollback.0.max(client.began_anew())
+        }
+        None => !report.read_only && report.epoch == volume.epoch.0,
+    };
+    if writes && mounted.options().contains(&"rw".to_owned()) {
+        return Ok(());
+    }
+    if let Some(follower) = report.follower {
+        let handover = Some(Handover {
+            epoch: volume.epoch,
+            to: follower.client.parse()?,
+        });
+        if silent_writer(client, &volume).is_some()
+            && client
+                .tail(volume.id)
+                .await?
+                .is_some_and(|tail| tail.handover != handover)
+        {
+            client
+                .mutate(Mutation::SetHandover {
+                    volume: volume.id,
+                    handover,
+                })
+                .await?;
+        }
+        if let Some(problem) = follower.problem() {
+            bail!("{problem}");
+        }
+    }
+    bail!("the former writer may still be pushing, which `qsfs status` shows")
+}
+
+pub(super) async fn wait_for_mount(
+    connection: &ClusterConnection,
+    data: &Path,
+) -> anyhow::Result<()> {
+    let machine = Machine::load(data)?.filter(Machine::mount_follows_home);
+    let Some(dir) = machine.as_ref().and_then(Machine::mount_point) else {
+        notice(
+            "no mount of this machine follows the main home; `qsfs mount --takeover` makes one the writer",
+        );
+        return Ok(());
+    };
+    let deadline = Instant::now() + WAIT_MAX;
+    while let Err(reason) = make_writer(connection.client(), data, dir).await {
+        if Instant::now() > deadline {
+            bail!(
+                "{} is not writable yet, but the takeover continues: {reason:#}. If the log of the mount reports \
+                 damage, run `qsfs scrub start`, and then `qsfs takeover --state safe`",
+                dir.display()
+            );
+        }
+        sleep(LOOK_EVERY).await;
+    }
+    print(&format!("{} is writable\n", dir.display()))
+}
