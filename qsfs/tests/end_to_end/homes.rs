@@ -8,6 +8,7 @@ mod household;
 mod losing_side;
 mod machine;
 mod released;
+mod roles;
 mod second_home;
 mod set_up;
 mod settings;

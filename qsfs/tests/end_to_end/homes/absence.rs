@@ -20,7 +20,7 @@ const BEYOND_SWEEPS: Duration = Duration::from_secs(130);
 const ABSENT: &[&str] = &["down", "lost"];
 
 /// Stores so many photos at both homes, and returns their numbers.
-fn fill(household: &Household, photos: u64, per_push: u64) -> BTreeSet<u64> {
+pub(super) fn fill(household: &Household, photos: u64, per_push: u64) -> BTreeSet<u64> {
     for number in 1..=photos {
         ALBUM.add(&household.mount(), number);
         if number % per_push == 0 {
@@ -177,7 +177,7 @@ fn unchanged_data_does_not_cross_the_line_after_an_outage() {
 }
 
 /// Pushes a photo while the second home is off. That home then gets the metadata, but no shards.
-fn fall_behind(household: &mut Household, photo: u64) {
+pub(super) fn fall_behind(household: &mut Household, photo: u64) {
     household.run(Ams, "heal pause").ok();
     household.power_off(Par);
     household.wait_for_backends(Par, ABSENT);
@@ -194,7 +194,7 @@ fn fall_behind(household: &mut Household, photo: u64) {
     });
 }
 
-fn lose_main_home(household: &mut Household) {
+pub(super) fn lose_main_home(household: &mut Household) {
     household.power_off(Ams);
     household.run(Par, "takeover --data @/data --apply").ok();
 }
