@@ -18,6 +18,7 @@ pub(crate) mod authority;
 pub(crate) mod history;
 
 use crate::backup::{self, BackupFacts};
+use crate::environment::Environment;
 use crate::log::LogError;
 use crate::log::storage::LogStore;
 use crate::node::datadir::{DataDir, NodeFile};
@@ -150,7 +151,8 @@ pub async fn recover(options: RecoverOptions) -> Result<Recovery, NodeError> {
     }
     let facts = survivor.save(&saved)?;
     dir.set_aside(&node)?;
-    let id = only_member(StateMachine::from_survivor(
+    let id = only_member(StateMachine::from_survivor_on(
+        &Environment::real(),
         dir.path(),
         &saved,
         member_row(&node, node.id),
@@ -336,8 +338,8 @@ impl SurvivorState {
     }
 }
 
-/// Saves everything the survivor has, including uncommitted entries: they may exist nowhere else.
-fn save_survivor(log: &LogStore, machine: &StateMachine, saved: &Path) -> Result<(), NodeError> {
+/// Applies all that a stopped node has, including uncommitted entries: they may exist nowhere else.
+pub(crate) fn apply_whole_log(log: &LogStore, machine: &StateMachine) -> Result<(), NodeError> {
     let mut next = machine.raft_row().applied.map_or(0, |id| id.index + 1);
     loop {
         let entries = log.entries(next)?;
@@ -347,6 +349,11 @@ fn save_survivor(log: &LogStore, machine: &StateMachine, saved: &Path) -> Result
             machine.flush_memory()?;
         }
     }
+    Ok(())
+}
+
+fn save_survivor(log: &LogStore, machine: &StateMachine, saved: &Path) -> Result<(), NodeError> {
+    apply_whole_log(log, machine)?;
     machine.flush()?;
     let part = saved.with_extension("part");
     machine.copy_to(&part)?;
@@ -446,7 +453,7 @@ impl LiveMetads {
 }
 
 /// Closes the state of a cluster that starts again, and returns the new id of its node.
-fn only_member(machine: StateMachine) -> Result<MetadId, NodeError> {
+pub(crate) fn only_member(machine: StateMachine) -> Result<MetadId, NodeError> {
     let members = machine.read(|state| state.members());
     let members = members.map_err(StateMachineError::from)?;
     let own = members.first().ok_or_else(|| failed("no member"))?;
@@ -470,7 +477,7 @@ async fn start_cluster(
     begun
 }
 
-async fn first_entries(
+pub(crate) async fn first_entries(
     core: &Core,
     node: &NodeFile,
     authority: &CertificateAuthority,

@@ -3,3 +3,4 @@
 pub use crate::create::{METAD_TOKENS, bootstrap_with};
 pub use crate::disaster_recovery::authority::{AuthorityReplacement, follow_authority};
 pub use crate::node::membership::takeovers::has_stood_down;
+pub use crate::node::simulated_home::SimulatedHome;

@@ -20,6 +20,8 @@ mod metrics;
 pub mod peers;
 pub mod planning;
 pub mod service;
+#[doc(hidden)]
+pub(crate) mod simulated_home;
 pub mod simulated_node;
 mod startup;
 pub mod status;
@@ -41,6 +43,7 @@ use consensus::Consensus;
 use consensus::majority_clock::TOLERANCE_MS;
 use consensus::time_witness;
 use datadir::{DataDir, NodeFile};
+use membership::own_admin::OwnAdmin;
 use membership::removal;
 use membership::takeovers::TakeoverWatch;
 use peers::inbound::Inbound;
@@ -321,11 +324,11 @@ async fn serve(
 ) -> Result<(), NodeError> {
     let authority_key = authority.key_pem().clone();
     let searching_authority = CertificateAuthority::from_pem(authority.ca_pem(), &authority_key)?;
+    let asking_authority = CertificateAuthority::from_pem(authority.ca_pem(), &authority_key)?;
     let takeovers = TakeoverWatch {
         core,
         dir,
-        node,
-        authority: CertificateAuthority::from_pem(authority.ca_pem(), &authority_key)?,
+        own: OwnAdmin::new(node, &asking_authority),
     };
     takeovers.check_at_start().await?;
     let stop = shutdown.child_token();

@@ -12,6 +12,7 @@ pub(crate) mod address_book;
 mod agent_session;
 mod connection;
 mod copy;
+pub(crate) mod other_cluster;
 mod request_ids;
 mod retention;
 mod retry;
@@ -713,6 +714,7 @@ impl MetadClient {
         if let Some(shared) = &mut report.shared {
             shared.truncate();
         }
+        report.other_cluster = self.watch_other_cluster();
         let sent = DatedReport::new(report.clone());
         let (client, observed) = self.observed();
         let answer = client.ask(Query::Report(Box::new(report))).await;
@@ -731,7 +733,10 @@ impl MetadClient {
     /// Whether [`Self::report`] can be left out, because check-ins repeat this report and its answer would be the same.
     #[doc(hidden)]
     pub fn has_report(&self, report: &ProcessReport) -> bool {
-        self.shared.check_ins.covers(report)
+        self.shared.check_ins.covers(&ProcessReport {
+            other_cluster: self.watch_other_cluster(),
+            ..report.clone()
+        })
     }
 
     /// Reads the recent reports of all processes.

@@ -4,6 +4,7 @@ pub use crate::addresses::{
     LearnedAddresses, METAD_VARIABLE, give_addresses, with_given_addresses,
 };
 pub use crate::authority::{AuthorityFacts, IN_MEMORY_LIFE};
+pub use crate::client::other_cluster::two_clusters;
 pub use crate::clock_probe::{ClockFault, probe_clock};
 pub use crate::join::keys::with_saved_keys;
 pub use crate::join::preview::preview;

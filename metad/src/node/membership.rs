@@ -6,6 +6,8 @@
 //! - `copies`: what the leader owes to the node of a second home, which does not vote
 //! - `takeovers`: lets a node detect a second cluster, and stand down if that one has won
 //! - `winner`: decides which of two clusters has won
+//! - `merge`: decides which changes of the losing side hold again, and which are listed
+//! - `own_admin`: the clients with which a node asks other nodes as an admin
 //! - `readmission`: decides whether a node may join again without a token from the owner
 //! - `names`: the names under which clients and metadata nodes are listed and fenced
 //! - `removal`: lets a node detect that it was removed
@@ -14,7 +16,9 @@
 pub(crate) mod copies;
 pub(crate) mod join;
 pub mod members;
+pub(crate) mod merge;
 pub(crate) mod names;
+pub(crate) mod own_admin;
 pub(crate) mod preview;
 pub(crate) mod readmission;
 pub mod rejoin;

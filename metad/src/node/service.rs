@@ -12,10 +12,11 @@ mod mutations;
 mod protection;
 mod records;
 mod retention;
+mod returning_nodes;
 pub mod watch;
 
 use super::consensus::Consensus;
-use super::membership::{join, members, preview, readmission};
+use super::membership::{join, members, preview};
 use super::peers::network::Network;
 use super::peers::staleness::Staleness;
 use super::planning::agents;
@@ -146,26 +147,6 @@ impl Service {
         })
     }
 
-    /// Refuses a metadata node that tries to join again by itself, and must not. Any other caller passes.
-    fn check_readmission(&self, caller: &PeerIdentity) -> Result<(), CallError> {
-        let id = caller
-            .subject
-            .strip_prefix("metad-")
-            .and_then(|id| id.parse().ok());
-        let Some(id) = id.filter(|_| caller.is_local_admin()).map(MetadId) else {
-            return Ok(());
-        };
-        let (node, rows, main) =
-            self.read(|state| Ok((state.member(id)?, state.members()?, state.main_location()?)))?;
-        let Some(node) = node else { return Ok(()) };
-        let members = members::list(self.consensus.raft(), &self.network, &rows);
-        // Only the node knows whether it has removed its own id.
-        match readmission::check(&node, true, &members, main.as_ref()) {
-            Ok(_) => Ok(()),
-            Err(refusal) => Err(MetadError::Denied(refusal.message(&node)).into()),
-        }
-    }
-
     fn require_volume(&self, id: VolumeId) -> Result<Volume, CallError> {
         self.read(|state| state.volume(id))?
             .ok_or_else(|| MetadError::NoSuchVolume(id.to_string()).into())
@@ -227,8 +208,25 @@ impl MetadService for Service {
         id: RequestId,
         mutation: Mutation,
     ) -> Result<Applied, CallError> {
-        if matches!(mutation, Mutation::CreateToken { .. }) {
-            self.check_readmission(caller)?;
+        match &mutation {
+            Mutation::CreateToken { hash, .. } => {
+                Box::pin(self.limit_own_token(caller, *hash)).await?
+            }
+            Mutation::MergeChoices {
+                start_s,
+                term,
+                index,
+                choices,
+            } => {
+                return Box::pin(self.merge_choices(
+                    (caller, name),
+                    *start_s,
+                    (*term, *index),
+                    choices,
+                ))
+                .await;
+            }
+            _ => {}
         }
         let mutation = self.check_key_proof((caller, name), mutation).await?;
         let span = mutations::span(&mutation);

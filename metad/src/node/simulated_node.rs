@@ -39,8 +39,8 @@ pub struct SimulatedNodeOptions {
 
 /// A running node. Its tasks end with the runtime or with [`Self::stop`].
 pub struct SimulatedNode {
-    core: Core,
-    running: NodeTasks,
+    pub(super) core: Core,
+    pub(super) running: NodeTasks,
     stop: CancellationToken,
 }
 

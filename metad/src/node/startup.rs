@@ -152,6 +152,15 @@ pub(crate) fn open_stopped(
     Ok((log, machine, short))
 }
 
+/// Opens the log and state of a node that will never vote with them again, so the end of the log may be missing.
+pub(crate) fn open_given_up(
+    environment: &Environment,
+    path: &Path,
+    cluster: ClusterId,
+) -> Result<(LogStore, StateMachine), NodeError> {
+    open_with(environment, path, cluster, false, &mut |_| Ok(()))
+}
+
 fn open(
     environment: &Environment,
     path: &Path,

@@ -11,6 +11,7 @@ mod layout;
 mod margin;
 mod metads;
 mod mirrors;
+mod other_side;
 mod outages;
 mod pauses;
 mod record_scan;
@@ -148,7 +149,12 @@ pub(super) async fn gather(
         None => follower_view(consensus, scans).await,
     };
     view.copies_behind = copies_behind;
-    memory.with_term(|term| view.findings.extend_from_slice(&term.other_clusters));
+    memory.with_term(|term| {
+        view.findings
+            .extend(other_side::find_clusters(term, wall_ms))
+    });
+    let lost = consensus.machine().read(|state| state.lost_changes())?;
+    view.findings.extend(other_side::find_changes(lost, caller));
     let mut state = consensus
         .machine()
         .read(|state| state_view(state, now_ms))?;

@@ -5,5 +5,7 @@ pub use crate::plan::limit_shortage::limit_reserve_bytes;
 pub use crate::plan::needed_copies::volume_that_needs;
 pub use crate::plan::safe_state::{rollback_confirmations, safe_state, safe_state_updates};
 pub use crate::state::authority::NewAuthority;
+pub use crate::state::choices::{Choice, ChoiceDigest, VolumeChoice, duration_argument};
 pub use crate::state::forks::Fork;
+pub use crate::state::lost_changes::{ChoiceMerge, CommonState, LostChange, LostChanges};
 pub use crate::state::volume_rows::VolumeRows;

@@ -21,6 +21,8 @@ pub mod audit;
 pub(crate) mod authority;
 pub mod backends;
 pub mod changes;
+#[doc(hidden)]
+pub(crate) mod choices;
 pub mod clients;
 pub mod command;
 mod custody;
@@ -29,6 +31,8 @@ pub mod graces;
 mod key_proofs;
 pub mod kv;
 mod lease_holders;
+#[doc(hidden)]
+pub(crate) mod lost_changes;
 mod main_location;
 pub mod members;
 mod mirrors;
@@ -407,6 +411,11 @@ fn run<K: Kv>(
             backends::set_failed(state, failed)?;
             Ok(Reply::Applied(Applied::Done))
         }
+        Command::MergeChoices(merge) => {
+            lost_changes::merge(state, merge, now_ms)?;
+            Ok(Reply::Applied(Applied::Done))
+        }
+        Command::LimitTokenToCopy(hash) => members::limit_token_to_copy(state, hash),
         Command::Group(_) => Err(MetadError::Invalid("a group within a group".into()).into()),
     }
 }
@@ -568,6 +577,13 @@ fn mutate<K: Kv>(
         } => forks::settle(state, (*volume, *journal), *discard, now_ms),
         Mutation::DiscardSetAside { volume } => {
             retention::fallback::discard(state, *volume, now_ms)
+        }
+        Mutation::DismissLostChanges => {
+            lost_changes::dismiss(state)?;
+            Ok(Applied::Done)
+        }
+        Mutation::MergeChoices { .. } => {
+            Err(MetadError::Invalid("only the result of a merge is logged".into()).into())
         }
         Mutation::AcquireLeaseWithProof { .. } => {
             Err(MetadError::Invalid("the proof of a key must not be logged".into()).into())

@@ -159,6 +159,9 @@ pub enum NodeError {
         /// What could not be written, or how little is free.
         reason: String,
     },
+    /// The node has left the cluster, and another start would not change that. The text says why and what to do.
+    #[error("{0}")]
+    StaysOut(String),
 }
 
 impl NodeError {
@@ -167,6 +170,7 @@ impl NodeError {
         match self {
             Self::Metad(error) => error.kind(),
             Self::InUse { .. } => ErrorKind::Busy,
+            Self::StaysOut(_) => ErrorKind::Held,
             Self::Initialised { .. } => ErrorKind::Exists,
             Self::NotEmpty { .. } => ErrorKind::NotEmpty,
             Self::Empty { .. } => ErrorKind::NotFound,

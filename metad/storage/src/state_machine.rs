@@ -217,7 +217,7 @@ impl StateMachine {
         backup: &Path,
         member: impl FnOnce(MetadId) -> MemberRow,
     ) -> Result<Self, StateMachineError> {
-        Self::restarted(dir, backup, |state, now_ms| {
+        Self::restarted(&Environment::real(), dir, backup, |state, now_ms| {
             state.restart_cluster(now_ms / 1_000, os_random(), member)
         })
     }
@@ -229,7 +229,18 @@ impl StateMachine {
         saved: &Path,
         survivor: MemberRow,
     ) -> Result<Self, StateMachineError> {
-        Self::restarted(dir, saved, |state, now_ms| {
+        Self::from_survivor_on(&Environment::real(), dir, saved, survivor)
+    }
+
+    /// Works like [`Self::from_survivor`] on other media and another clock.
+    #[doc(hidden)]
+    pub fn from_survivor_on(
+        env: &Environment,
+        dir: &Path,
+        saved: &Path,
+        survivor: MemberRow,
+    ) -> Result<Self, StateMachineError> {
+        Self::restarted(env, dir, saved, |state, now_ms| {
             state.take_over(now_ms / 1_000, os_random(), survivor)
         })
     }
@@ -241,21 +252,23 @@ impl StateMachine {
         backup: &Path,
         new: NewAuthority,
     ) -> Result<Self, StateMachineError> {
-        Self::restarted(dir, backup, |state, now_ms| {
+        Self::restarted(&Environment::real(), dir, backup, |state, now_ms| {
             state.replace_authority(now_ms, new)
         })
     }
 
     fn restarted(
+        env: &Environment,
         dir: &Path,
         backup: &Path,
         restart: impl FnOnce(&mut State<&Rows>, u64) -> Result<(), KvError>,
     ) -> Result<Self, StateMachineError> {
-        let env = Environment::real();
-        let state = make_dirs(&env, dir)?;
-        let kv = load_generation(&env, &state, 0, backup, |_| Ok(()))?;
-        make_current(&env, &state, &kv)?;
+        let state = make_dirs(env, dir)?;
+        let kv = load_generation(env, &state, 0, backup, |_| Ok(()))?;
+        make_current(env, &state, &kv)?;
         let mut changes = State::new(&kv);
+        let applied = load_raft_row(&kv)?.applied;
+        changes.note_common_state(applied.map_or((0, 0), |id| (id.leader_id.term, id.index)))?;
         restart(&mut changes, env.clock.now_ms())?;
         let (mut batch, _) = changes.into_changes();
         // The new cluster begins with an empty log: no entry is applied, and there are no voters yet.
@@ -263,7 +276,7 @@ impl StateMachine {
         kv.commit(batch);
         kv.flush()?;
         drop(kv);
-        Self::open(dir)
+        Self::open_on(env, dir)
     }
 
     /// Rebuilds the state from the newest snapshot if that is newer. A crash during the installation of a snapshot

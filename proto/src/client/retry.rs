@@ -4,6 +4,7 @@
 use super::Timing;
 use super::address_book::AddressBook;
 use super::connection::{NodeConnection, NodeConnector, until_replaced};
+use super::other_cluster::EarlierNodes;
 use crate::api::MetadError;
 use crate::backoff::Backoff;
 use crate::channel::{ConnectError, error_chain};
@@ -52,6 +53,7 @@ pub(super) struct KnownNodes {
     pub(super) cluster: ClusterId,
     pub(super) timing: Timing,
     pub(super) book: Arc<AddressBook>,
+    earlier: Mutex<EarlierNodes>,
     state: Mutex<NodesState>,
 }
 
@@ -208,6 +210,7 @@ impl KnownNodes {
             cluster,
             timing,
             book: AddressBook::new(cluster),
+            earlier: Mutex::default(),
             state: Mutex::new(state),
         }
     }
@@ -447,7 +450,7 @@ impl KnownNodes {
         let hello = &open.stub.hello;
         let problem = if ClusterId::from_wire(hello.cluster.clone()) != Ok(self.cluster) {
             "it belongs to another cluster"
-        } else if !self.lock().is_current(hello.began_anew) {
+        } else if !self.is_current(hello.began_anew) {
             "it belongs to the cluster as it was before a restore and must be stopped"
         } else {
             return Ok(open);
@@ -456,7 +459,19 @@ impl KnownNodes {
         Err(AttemptError::unsent(problem.to_owned()))
     }
 
-    fn connector(&self, address: &str) -> Arc<NodeConnector> {
+    /// Whether a node with this start belongs to the current cluster. Two starts are a reason to look for two clusters.
+    fn is_current(&self, began_anew: Option<u64>) -> bool {
+        if let Some(start_s) = began_anew {
+            self.earlier().note_start(start_s);
+        }
+        self.lock().is_current(began_anew)
+    }
+
+    pub(super) fn earlier(&self) -> std::sync::MutexGuard<'_, EarlierNodes> {
+        self.earlier.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn connector(&self, address: &str) -> Arc<NodeConnector> {
         let mut state = self.lock();
         if let Some(connector) = state.connectors.get(address) {
             return Arc::clone(connector);

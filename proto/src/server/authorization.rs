@@ -115,6 +115,8 @@ pub(super) fn permit_mutation(
         | Mutation::RollBack { .. }
         | Mutation::FallBack { .. }
         | Mutation::DiscardSetAside { .. }
+        | Mutation::MergeChoices { .. }
+        | Mutation::DismissLostChanges
         | Mutation::CreateVolumeToken { .. }
         | Mutation::RequireKeyProof { .. }
         | Mutation::SetStorageLimit { .. }

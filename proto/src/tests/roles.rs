@@ -197,6 +197,8 @@ table!(mutations: Mutation;
     Mutation::SetRetention { .. } => ADMIN, Mutation::SetRetention { volume: own(), retain_ms: 1 };
     Mutation::FallBack { .. } => ADMIN, Mutation::FallBack { volume: own(), position: 1, missing: vec![] };
     Mutation::DiscardSetAside { .. } => ADMIN, Mutation::DiscardSetAside { volume: own() };
+    Mutation::MergeChoices { .. } => ADMIN, Mutation::MergeChoices { start_s: 0, term: 1, index: 1, choices: vec![] };
+    Mutation::DismissLostChanges => ADMIN, Mutation::DismissLostChanges;
     Mutation::RollBack { .. } => ADMIN, Mutation::RollBack { volume: own(), state: 1, takeover: false };
     Mutation::ReportRewrite { .. } => VOLUME, Mutation::ReportRewrite {
         volume: own(), epoch: Epoch(1), rewrite: crate::api::Rewrite { bytes: 1, of_bytes: 2, age_ms: 3 },

@@ -127,9 +127,10 @@ wire_oneof!(Mutation in mutation;
         SettleFork = SettleFork { volume, journal, discard },
         FallBack = FallBack { volume, position, missing },
         DiscardSetAside = DiscardSetAside { volume },
+        MergeChoices = MergeChoices { start_s, term, index, choices },
     }
     values { SetSettings, ControlRepairs, ClaimStorage, ClaimBackend }
-    units {}
+    units { DismissLostChanges }
 );
 
 wire_oneof!(Applied in applied;

@@ -394,6 +394,7 @@ wire_struct!(ProcessReport {
     kernel,
     lacks_bbr,
     writes_at_main_home,
+    other_cluster,
     role,
     name,
     host,

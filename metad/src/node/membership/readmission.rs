@@ -10,6 +10,9 @@ use crate::state::members::ID_GAP;
 use qsfs_proto::api::Member;
 use qsfs_zstor::id::{LocationName, MetadId};
 
+/// The words by which a node recognises the refusal of a leader. They are part of the protocol between metads.
+pub(super) const REFUSED: &str = "does not join again";
+
 /// Why a node must stay out of the cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum ReadmissionRefusal {
@@ -24,11 +27,18 @@ pub(crate) enum ReadmissionRefusal {
 impl ReadmissionRefusal {
     pub(crate) fn message(self, node: &MemberRow) -> String {
         format!(
-            "metad {} does not join again, because {self}. Switch it off, or follow \"Add or replace a metadata node\" \
+            "metad {} {REFUSED}, because {self}. Switch it off, or follow \"Add or replace a metadata node\" \
              in the manual",
             node.name
         )
     }
+}
+
+/// Whether the cluster has started again since it gave out this id.
+pub(crate) fn is_left_behind(id: MetadId, members: &[Member]) -> bool {
+    members
+        .iter()
+        .all(|member| member.id.0.abs_diff(id.0) >= ID_GAP)
 }
 
 /// Returns the members that the node replaces. If it `has_begun`, an earlier attempt may have removed its id, and may
@@ -45,9 +55,7 @@ pub(crate) fn check(
     let (attempts, others): (Vec<_>, Vec<_>) = members.iter().partition(|member| {
         has_begun && !member.voter && member.name == node.name && member.address == node.address
     });
-    let is_left_behind = members
-        .iter()
-        .all(|member| member.id.0.abs_diff(node.id.0) >= ID_GAP);
+    let is_left_behind = is_left_behind(node.id, members);
     let is_replaced = others.iter().any(|other| {
         other.name == node.name
             || other.address == node.address

@@ -11,22 +11,28 @@
 //! copies everything from its peers. If a majority is damaged, nobody can grant that: the nodes wait, log the reason
 //! and answer no requests.
 //!
-//! A node that has lost to a takeover returns in the same way, if `readmission` allows it.
+//! A node that has lost to a takeover returns in the same way, if `readmission` allows it. Before that, it tells the
+//! winner its choices (`merge`). Its mark and its state stay until the winner has answered, so a crash only repeats it.
 
+use super::own_admin::OwnAdmin;
 use super::{readmission, takeovers};
-use crate::disaster_recovery::member_row;
+use crate::disaster_recovery::{apply_whole_log, member_row};
+use crate::environment::{Environment, run_blocking};
 use crate::node::NodeError;
 use crate::node::datadir::{DataDir, NodeFile};
-use qsfs_proto::api::{MetadError, Mutation, Role};
+use crate::node::startup::open_given_up;
+use crate::state::kv::KvError;
+use crate::state_machine::StateMachineError;
+use qsfs_proto::api::{MetadError, Mutation, Role, Secret};
 use qsfs_proto::backoff::Backoff;
 use qsfs_proto::ca::CertificateAuthority;
 use qsfs_proto::client::{MetadClient, Timing};
 use qsfs_proto::identity::Identity;
-use qsfs_proto::internal::IN_MEMORY_LIFE;
 use qsfs_proto::join::Joiner;
 use qsfs_proto::token::JoinToken;
-use qsfs_zstor::id::{ClientId, MetadId};
-use qsfs_zstor::random::{os_random, os_rng};
+use qsfs_zstor::id::{ClusterId, MetadId};
+use qsfs_zstor::random::os_rng;
+use std::path::Path;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
@@ -41,6 +47,9 @@ const TOKEN_TTL_MS: u64 = 10 * 60_000;
 
 /// The mark of a node that was entitled to join again, and may have removed its own id since.
 const REJOINING: &str = "joining again under a new id";
+
+const NOT_MERGED: &str = "the cluster that took over does not get the fences and settings of this node; check them \
+    with `qsfs client list` and `qsfs volume info`";
 
 /// Whether the error means that durable data is damaged, so that the node can only be restored from its peers.
 pub fn is_damage(error: &NodeError) -> bool {
@@ -69,11 +78,12 @@ pub(crate) async fn rejoin(
         metad = %node.id, name = %node.name, ?peers,
         "this metad does not vote or answer requests until its peers accept it under a new id"
     );
-    let has_lost = takeovers::has_stood_down(dir.path());
+    let own = OwnAdmin::new(node, authority);
+    let returning = ReturningNode::open(dir, own, peers, (Environment::real(), dir.path())).await?;
     let mut pauses = RETRY_PAUSES;
     loop {
         let tried = tokio::select! {
-            tried = try_rejoin(dir, node, authority, &peers, has_lost) => tried,
+            tried = returning.try_rejoin() => tried,
             () = shutdown.cancelled() => return Err(NodeError::Stopped),
         };
         match tried {
@@ -86,7 +96,7 @@ pub(crate) async fn rejoin(
                 );
                 return Ok((renewed, identity));
             }
-            Err(refusal @ NodeError::Option(_)) => return Err(refusal),
+            Err(refusal @ NodeError::StaysOut(_)) => return Err(refusal),
             Err(error) => {
                 tracing::error!(metad = %node.id, %error, "the peers have not accepted this metad yet; retrying");
             }
@@ -98,62 +108,143 @@ pub(crate) async fn rejoin(
     }
 }
 
-/// Fails with [`NodeError::Option`] if the node must stay out of the cluster.
-async fn try_rejoin(
-    dir: &DataDir,
-    node: &NodeFile,
-    authority: &CertificateAuthority,
-    peers: &[String],
+/// A node that has given up its log and state.
+pub(crate) struct ReturningNode<'a> {
+    dir: &'a DataDir,
+    own: OwnAdmin<'a>,
+    peers: Vec<String>,
     has_lost: bool,
-) -> Result<(MetadId, Identity), NodeError> {
-    let peers = match has_lost {
-        true => takeovers::winners(node, authority, peers).await,
-        false => peers.to_vec(),
-    };
-    // Every metad has the key of the certificate authority, so it may issue an admin certificate to itself.
-    let admin = authority.issue_for(Role::Admin, &format!("metad-{}", node.id), IN_MEMORY_LIFE)?;
-    let timing = Timing {
-        read: REQUEST,
-        mutation: REQUEST,
-        ..Timing::default()
-    };
-    let own = ClientId::from_bytes(os_random());
-    let client = MetadClient::with_timing(peers.clone(), &admin, own, timing)?;
-    let members = client.members().await?;
-    if has_lost && members.iter().any(|member| member.id == node.id) {
-        return Err(
-            MetadError::Unreachable("only the cluster that has lost answers".into()).into(),
-        );
+    /// The request that tells the winner the choices of a node that has lost.
+    choices: Option<Mutation>,
+}
+
+impl<'a> ReturningNode<'a> {
+    /// `path` has the log and the state.
+    pub(crate) async fn open(
+        dir: &'a DataDir,
+        own: OwnAdmin<'a>,
+        peers: Vec<String>,
+        (environment, path): (Environment, &Path),
+    ) -> Result<Self, NodeError> {
+        let has_lost = takeovers::has_stood_down(dir.path());
+        let mut choices = None;
+        if has_lost {
+            let work = environment.work.clone();
+            let path = path.to_owned();
+            let cluster = own.node.cluster;
+            let read =
+                run_blocking(&work, move || read_choices(&environment, &path, cluster)).await;
+            match read.map_err(|error| NodeError::Raft(error.to_string()))? {
+                Err(error) if is_damage(&error) => tracing::error!(%error, "{NOT_MERGED}"),
+                read => choices = Some(read?),
+            }
+        }
+        Ok(Self {
+            dir,
+            own,
+            peers,
+            has_lost,
+            choices,
+        })
     }
-    let main = client.homes().await?.main;
-    let row = member_row(node, node.id);
-    let replaced = readmission::check(
-        &row,
-        dir.is_renewing_for(REJOINING),
-        &members,
-        main.as_ref(),
-    )
-    .map_err(|refusal| NodeError::Option(refusal.message(&row)))?;
-    dir.begin_renewal(REJOINING)?;
-    for id in replaced {
-        client.remove_member(id).await?;
+
+    async fn try_rejoin(&self) -> Result<(MetadId, Identity), NodeError> {
+        let token = self.get_token().await?;
+        let node = self.own.node;
+        let joiner = Joiner {
+            role: Role::Metad,
+            name: node.name.to_string(),
+            location: node.location.to_string(),
+            address: node.advertise.clone(),
+        };
+        let (identity, grant) = qsfs_proto::join::join(&token, joiner).await?;
+        let incomplete =
+            || MetadError::Invalid("the cluster did not grant what a metad needs".into());
+        Ok((grant.metad_id.ok_or_else(incomplete)?, identity))
     }
-    let token = own_token(authority, &peers)?;
-    let create = Mutation::CreateToken {
-        hash: token.secret_hash(),
-        role: Role::Metad,
-        ttl_ms: TOKEN_TTL_MS,
-    };
-    client.mutate(create).await?;
-    let joiner = Joiner {
-        role: Role::Metad,
-        name: node.name.to_string(),
-        location: node.location.to_string(),
-        address: node.advertise.clone(),
-    };
-    let (identity, grant) = qsfs_proto::join::join(&token, joiner).await?;
-    let incomplete = || MetadError::Invalid("the cluster did not grant what a metad needs".into());
-    Ok((grant.metad_id.ok_or_else(incomplete)?, identity))
+
+    /// Does all that comes before the join. Fails with [`NodeError::StaysOut`] if the node must not join.
+    pub(crate) async fn get_token(&self) -> Result<JoinToken, NodeError> {
+        let node = self.own.node;
+        let peers = match self.has_lost {
+            true => takeovers::winners(self.own, &self.peers).await,
+            false => self.peers.clone(),
+        };
+        let timing = Timing {
+            read: REQUEST,
+            mutation: REQUEST,
+            ..Timing::default()
+        };
+        let client = self.own.client(peers.clone(), timing)?;
+        let members = client.members().await?;
+        if self.has_lost && members.iter().any(|member| member.id == node.id) {
+            return Err(
+                MetadError::Unreachable("only the cluster that has lost answers".into()).into(),
+            );
+        }
+        self.tell_choices(&client).await?;
+        let main = client.homes().await?.main;
+        let row = member_row(node, node.id);
+        let has_begun = self.dir.is_renewing_for(REJOINING);
+        let replaced = readmission::check(&row, has_begun, &members, main.as_ref())
+            .map_err(|refusal| NodeError::StaysOut(refusal.message(&row)))?;
+        self.dir.begin_renewal(REJOINING)?;
+        for id in replaced {
+            client.remove_member(id).await?;
+        }
+        let token = own_token(self.own.authority, &peers)?;
+        let create = Mutation::CreateToken {
+            hash: token.secret_hash(),
+            role: Role::Metad,
+            ttl_ms: TOKEN_TTL_MS,
+        };
+        match client.mutate(create).await {
+            Ok(_) => Ok(token),
+            // Only the leader knows of a removal from before the takeover.
+            Err(MetadError::Denied(text)) if text.contains(readmission::REFUSED) => {
+                Err(NodeError::StaysOut(text))
+            }
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    async fn tell_choices(&self, winner: &MetadClient) -> Result<(), MetadError> {
+        let Some(choices) = self.choices.clone() else {
+            return Ok(());
+        };
+        match winner.mutate(choices).await {
+            // The winner is of an older version. To wait for its upgrade would leave it without a second home.
+            Err(error @ MetadError::Invalid(_)) => {
+                tracing::error!(%error, "{NOT_MERGED}");
+                Ok(())
+            }
+            told => told.map(drop),
+        }
+    }
+}
+
+fn read_choices(
+    environment: &Environment,
+    path: &Path,
+    cluster: ClusterId,
+) -> Result<Mutation, NodeError> {
+    let (log, machine) = open_given_up(environment, path, cluster)?;
+    apply_whole_log(&log, &machine)?;
+    let (term, index) = machine
+        .raft_row()
+        .applied
+        .map_or((0, 0), |id| (id.leader_id.term, id.index));
+    let (start_s, choices) = machine
+        .read(|state| Ok::<_, KvError>((state.restarted_at_s()?, state.choices()?)))
+        .map_err(StateMachineError::from)?;
+    let encode =
+        |choice| Secret(serde_json::to_string(choice).expect("plain fields always encode"));
+    Ok(Mutation::MergeChoices {
+        start_s,
+        term,
+        index,
+        choices: choices.iter().map(encode).collect(),
+    })
 }
 
 fn own_token(authority: &CertificateAuthority, peers: &[String]) -> Result<JoinToken, NodeError> {

@@ -5,9 +5,10 @@
 //! its log and state as given up, and tries to join again ([`super::rejoin`]).
 
 use super::members::HEALTHY_WITHIN;
+use super::own_admin::OwnAdmin;
 use super::winner::{RecoveryOrigin, Sighting, Standing};
 use crate::node::consensus::Consensus;
-use crate::node::datadir::{DataDir, NodeFile};
+use crate::node::datadir::DataDir;
 use crate::node::elections::election::LeaderContact;
 use crate::node::planning::leader_memory::LeaderMemory;
 use crate::node::{Core, NodeError};
@@ -15,15 +16,11 @@ use crate::state::kv::KvError;
 use futures::StreamExt as _;
 use futures::future::join_all;
 use futures::stream::FuturesUnordered;
-use qsfs_proto::api::Role;
 use qsfs_proto::backoff::Backoff;
-use qsfs_proto::ca::CertificateAuthority;
 use qsfs_proto::client::{MetadClient, Timing};
-use qsfs_proto::internal::IN_MEMORY_LIFE;
 use qsfs_proto::status::Finding;
 use qsfs_proto::ticks::next_tick;
-use qsfs_zstor::id::{ClientId, MetadId};
-use qsfs_zstor::random::os_random;
+use qsfs_zstor::id::MetadId;
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::Duration;
@@ -54,15 +51,14 @@ pub fn has_stood_down(data: &Path) -> bool {
 pub(crate) struct TakeoverWatch<'a> {
     pub(crate) core: &'a Core,
     pub(crate) dir: &'a DataDir,
-    pub(crate) node: &'a NodeFile,
-    pub(crate) authority: CertificateAuthority,
+    pub(crate) own: OwnAdmin<'a>,
 }
 
 impl TakeoverWatch<'_> {
     /// Fails after a takeover. Call this before the node answers anybody.
     pub(crate) async fn check_at_start(&self) -> Result<(), NodeError> {
         let membership = self.core.raft.metrics().borrow().membership_config.clone();
-        let votes = membership.voter_ids().any(|id| id == self.node.id.0);
+        let votes = membership.voter_ids().any(|id| id == self.own.node.id.0);
         // The membership is known at once, while the state may still be replayed from the log.
         if votes && membership.membership().learner_ids().next().is_some() {
             self.check(&self.peers(), ASK_DEADLINE).await?;
@@ -116,7 +112,7 @@ impl TakeoverWatch<'_> {
         let asked = addresses.iter().map(|address| self.ask(address, deadline));
         let mut asked: FuturesUnordered<_> = asked.collect();
         let origin = self.origin();
-        let name = &self.node.name;
+        let name = &self.own.node.name;
         let mut found = Vec::new();
         while let Some(answer) = asked.next().await {
             let Some((sighting, own_s)) = answer.zip(self.own_start_s()) else {
@@ -131,7 +127,7 @@ impl TakeoverWatch<'_> {
                     return Err(NodeError::Removed { name: name.clone() });
                 }
                 Standing::Removed => {
-                    return Err(NodeError::Option(format!(
+                    return Err(NodeError::StaysOut(format!(
                         "metad {name} has taken the cluster over, but the cluster at {} still works and has removed \
                          it. It does not run while that cluster answers; see \"Who wins\" in the manual",
                         sighting.address
@@ -143,7 +139,7 @@ impl TakeoverWatch<'_> {
     }
 
     async fn ask(&self, address: &str, deadline: Duration) -> Option<Sighting> {
-        let client = greet(self.node, &self.authority, address, deadline).await?;
+        let client = greet(self.own, address, deadline).await?;
         let start_s = client.began_anew();
         let mut members = None;
         if Some(start_s) != self.own_start_s() {
@@ -191,14 +187,14 @@ impl TakeoverWatch<'_> {
         let membership = self.core.raft.metrics().borrow().membership_config.clone();
         let peers = membership
             .nodes()
-            .filter(|(id, _)| **id != self.node.id.0 && is_wanted(MetadId(**id)));
+            .filter(|(id, _)| **id != self.own.node.id.0 && is_wanted(MetadId(**id)));
         peers.map(|(_, node)| node.addr.clone()).collect()
     }
 
     /// The addresses of former members at which no present member is.
     fn former_peers(&self) -> Vec<String> {
         let mut seen = BTreeSet::from_iter(self.peers());
-        seen.insert(self.node.advertise.clone());
+        seen.insert(self.own.node.advertise.clone());
         let removed = self.core.machine.read(|state| state.removed_members());
         let addresses = removed
             .unwrap_or_default()
@@ -213,17 +209,8 @@ impl TakeoverWatch<'_> {
 }
 
 /// Returns the peers with the latest start, or all if none answers. The others may still form the losing cluster.
-pub(super) async fn winners(
-    node: &NodeFile,
-    authority: &CertificateAuthority,
-    peers: &[String],
-) -> Vec<String> {
-    let clients = join_all(
-        peers
-            .iter()
-            .map(|peer| greet(node, authority, peer, ASK_DEADLINE)),
-    )
-    .await;
+pub(super) async fn winners(own: OwnAdmin<'_>, peers: &[String]) -> Vec<String> {
+    let clients = join_all(peers.iter().map(|peer| greet(own, peer, ASK_DEADLINE))).await;
     let starts = clients
         .iter()
         .map(|client| client.as_ref().map(MetadClient::began_anew));
@@ -236,24 +223,14 @@ pub(super) async fn winners(
 }
 
 /// Returns a client that knows the start of the node at this address, if that node answers.
-async fn greet(
-    node: &NodeFile,
-    authority: &CertificateAuthority,
-    address: &str,
-    deadline: Duration,
-) -> Option<MetadClient> {
-    let subject = format!("metad-{}", node.id);
-    let admin = authority
-        .issue_for(Role::Admin, &subject, IN_MEMORY_LIFE)
-        .ok()?;
+async fn greet(own: OwnAdmin<'_>, address: &str, deadline: Duration) -> Option<MetadClient> {
     let timing = Timing {
         read: deadline,
         backoff: ASK_PAUSE / 4,
         backoff_max: ASK_PAUSE,
         ..Timing::default()
     };
-    let own = ClientId::from_bytes(os_random());
-    let client = MetadClient::with_timing(vec![address.to_owned()], &admin, own, timing).ok()?;
+    let client = own.client(vec![address.to_owned()], timing).ok()?;
     client.stale().homes().await.ok()?;
     Some(client)
 }

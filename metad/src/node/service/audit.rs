@@ -264,7 +264,13 @@ fn describe<K: Kv>(
             of(Credential, &format!("token {prefix}"), "revoked".into())
         }
         Mutation::FenceClients { names } => of(Fence, &names.join(", "), "fenced".into()),
+        Mutation::DismissLostChanges => of(
+            Setting,
+            CLUSTER,
+            "dismissed the changes that a takeover had lost".into(),
+        ),
         Mutation::AcquireLeaseWithProof { .. }
+        | Mutation::MergeChoices { .. }
         | Mutation::ReleaseLease { .. }
         | Mutation::CommitDatafiles { .. }
         | Mutation::ReleaseDatafiles { .. }

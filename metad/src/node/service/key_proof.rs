@@ -96,6 +96,8 @@ fn lease_use<'a>(
         | Mutation::CreateToken { .. }
         | Mutation::CreateVolumeToken { .. }
         | Mutation::RevokeToken { .. }
+        | Mutation::MergeChoices { .. }
+        | Mutation::DismissLostChanges
         | Mutation::FenceClients { .. } => None,
     }
 }

@@ -180,6 +180,8 @@ fn describe(mutation: &Mutation) -> (&'static str, Ids<'_>) {
         Mutation::SettleFork { volume, .. } => ("settle_fork", of_volume(volume)),
         Mutation::FallBack { volume, .. } => ("fall_back", of_volume(volume)),
         Mutation::DiscardSetAside { volume } => ("discard_set_aside", of_volume(volume)),
+        Mutation::MergeChoices { .. } => ("merge_choices", Ids::default()),
+        Mutation::DismissLostChanges => ("dismiss_lost_changes", Ids::default()),
         Mutation::RollBack { volume, .. } => ("roll_back", of_volume(volume)),
         Mutation::ReportRewrite { volume, epoch, .. } => {
             ("report_rewrite", of_writer(volume, epoch))

@@ -34,6 +34,9 @@ fn danger<K: Kv>(state: &State<K>, mutation: &Mutation) -> Result<Option<&'stati
         Mutation::FallBack { .. } | Mutation::DiscardSetAside { .. } => {
             (true, "choose the state of a takeover")
         }
+        Mutation::MergeChoices { .. } | Mutation::DismissLostChanges => {
+            (true, "decide on the changes that a takeover has lost")
+        }
         Mutation::RegisterAgent { .. }
         | Mutation::RegisterBackend { .. }
         | Mutation::ClaimBackend(_)

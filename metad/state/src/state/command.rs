@@ -33,6 +33,7 @@ pub use crate::compat::command::*;
 /// Level 14: copiers report on mirrors.
 /// Level 15: volumes have push logs, and a takeover can fall back to an earlier state and keeps its losing side.
 /// A sole voter can undo a jump of its clock, and the leader decides when audit events expire.
+/// The losing side of a takeover hands its choices over.
 pub const FEATURE_LEVEL: u32 = 15;
 
 /// A command with its time and its request, as proposed to the log.
@@ -136,6 +137,12 @@ pub enum Command {
     /// Notes stripes that a search after a takeover has found, and the backend whose search has ended with them.
     #[doc(hidden)]
     NoteUnknownStripes(Vec<EncodingRecord>, Option<BackendId>),
+    /// Restores the protections of a node that has lost to a takeover, and lists its other changes.
+    #[doc(hidden)]
+    MergeChoices(Box<super::lost_changes::ChoiceMerge>),
+    /// Lets the token with this hash admit only the one node of a second home, which has no vote.
+    #[doc(hidden)]
+    LimitTokenToCopy([u8; 32]),
 }
 
 impl Command {
@@ -156,6 +163,9 @@ impl Command {
             Self::UpdatePushLog { .. }
             | Self::SetFailedBackends(_)
             | Self::ConfirmRollback(..)
+            | Self::MergeChoices(_)
+            | Self::LimitTokenToCopy(_)
+            | Self::Mutation(Mutation::MergeChoices { .. } | Mutation::DismissLostChanges)
             | Self::Mutation(Mutation::FallBack { .. } | Mutation::DiscardSetAside { .. }) => 15,
             Self::Mutation(
                 Mutation::SetAccessRule { .. }

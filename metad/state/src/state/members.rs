@@ -3,7 +3,7 @@
 use super::command::{Admission, MemberRow, Reply};
 use super::kv::{Kv, KvError, RowKey};
 use super::row::{Key, Table};
-use super::settings::Counters;
+use super::settings::{Counters, single};
 use super::{ApplyCommandError, State, authority, main_location, tokens};
 use qsfs_types::api::{Applied, MetadError, Role};
 use qsfs_zstor::id::{Epoch, MetadId};
@@ -13,6 +13,8 @@ pub const ID_GAP: u64 = 1_000_000;
 /// Least distance between the newest epoch in the copied state and the epochs that follow. Epochs are usually the time
 /// of day, which is far higher; this matters only if the clock stood still or was set back.
 const EPOCH_GAP: u64 = 1_000;
+/// Only so many of the latest tokens of returning nodes are remembered. Each node uses its token at once.
+const COPY_TOKENS_MAX: usize = 64;
 
 pub(super) fn key(id: MetadId) -> RowKey {
     Key::of(Table::Member).number(id.0).done()
@@ -63,7 +65,28 @@ pub(super) fn admit<K: Kv>(
             removed: false,
         },
     );
+    // Two nodes that return at the same moment each find the place of the second home free.
+    if copy_tokens(state)?.contains(&admission.hash)
+        && !state.copies()?.iter().map(|copy| copy.id).eq([id])
+    {
+        return Err(MetadError::Exists("a second home".into()).into());
+    }
     Ok(Reply::Admitted(id))
+}
+
+fn copy_tokens<K: Kv>(state: &State<K>) -> Result<Vec<[u8; 32]>, KvError> {
+    Ok(state.row(&single("copy-tokens"))?.unwrap_or_default())
+}
+
+pub(super) fn limit_token_to_copy<K: Kv>(
+    state: &mut State<K>,
+    hash: &[u8; 32],
+) -> Result<Reply, ApplyCommandError> {
+    let mut hashes = copy_tokens(state)?;
+    hashes.insert(0, *hash);
+    hashes.truncate(COPY_TOKENS_MAX);
+    state.put_row(single("copy-tokens"), &hashes);
+    Ok(Reply::Applied(Applied::Done))
 }
 
 pub(super) fn remove<K: Kv>(state: &mut State<K>, id: MetadId) -> Result<Reply, ApplyCommandError> {

@@ -445,6 +445,20 @@ pub enum Mutation {
         /// Whether its owner gives the data up. Otherwise a client has found that the volume has all its changes.
         discard: bool,
     },
+    /// Admin: a metadata node that has lost to a takeover tells what the owner had chosen on its side. metad logs only
+    /// the result of the comparison.
+    MergeChoices {
+        /// When the cluster of that node last started again, in seconds since the epoch; 0 is never.
+        start_s: u64,
+        /// The term of the last entry of its log.
+        term: u64,
+        /// The index of that entry.
+        index: u64,
+        /// Each choice as JSON, which only metadata nodes read.
+        choices: Vec<Secret>,
+    },
+    /// Admin: forget the list of the changes that the losing side of a takeover had made.
+    DismissLostChanges,
 }
 
 /// Result of a [`Mutation`] that was applied.

@@ -52,6 +52,8 @@ pub struct ProcessReport {
     pub lacks_bbr: bool,
     /// Whether a mount becomes the writer when its location becomes the main home. Older mounts do not report it.
     pub writes_at_main_home: Option<bool>,
+    /// The address of a metadata node that answers this process for an earlier start of the cluster.
+    pub other_cluster: Option<String>,
 }
 
 impl ProcessReport {

@@ -119,6 +119,9 @@ impl Target {
                 Mutation::SetSettings(ClusterSettings { scrub_interval_ms: u64::MAX, ..self.settings.clone() });
             Mutation::FallBack { .. } => Refused, Mutation::FallBack { volume, position: 1, missing: vec![] };
             Mutation::DiscardSetAside { .. } => Refused, Mutation::DiscardSetAside { volume };
+            Mutation::MergeChoices { .. } => Refused,
+                Mutation::MergeChoices { start_s: 0, term: 1, index: 1, choices: vec![] };
+            Mutation::DismissLostChanges => Refused, Mutation::DismissLostChanges;
             Mutation::RollBack { .. } => Hits, Mutation::RollBack { volume, state: self.state, takeover: true };
             Mutation::AcquireLease { .. } => Harmless,
                 Mutation::AcquireLease { volume, client, holder: holder(), takeover: true };

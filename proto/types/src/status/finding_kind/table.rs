@@ -482,6 +482,14 @@ findings! {
         advice: "Stop the node that the text names (`systemctl disable --now qsfs-metad`), and restart the agents and \
             mounts that have used it. See \"Who wins\" in the manual.",
     }
+    ChangeLost {
+        name: "CHANGE_LOST",
+        section: Metadata,
+        meaning: "The losing side of a takeover had made a change that this cluster lacks, such as a new key or \
+            another setting.",
+        advice: "Repeat the change with the command in the text, if you have made it and still want it. Then end all \
+            these findings with `qsfs takeover --dismiss-changes --apply`.",
+    }
     MetadBehind {
         name: "METAD_BEHIND",
         section: Metadata,
