@@ -3,7 +3,7 @@
 use crate::home_copy::HomeCopy;
 use crate::{ClusterConnection, message, units};
 use qsfs_proto::api::{Freshness, Member, MetadError};
-use qsfs_proto::internal::{ClockFault, probe_clock};
+use qsfs_proto::internal::{ClockFault, probe_clock, two_clusters};
 use qsfs_proto::status::{
     Finding, FindingKind, QuorumStatus, ResilverStatus, RotStatus, SCHEMA_VERSION, Status,
     StatusVerdict, VolumeStatus,
@@ -24,13 +24,31 @@ pub async fn fetch(connection: &ClusterConnection) -> anyhow::Result<StatusAnswe
     Ok(fetch_with_copy(connection).await?.0)
 }
 
+/// This machine may reach a second cluster that the leader does not reach.
+fn add_other_cluster(status: &mut Status, address: Option<String>) {
+    if let Some(address) = address
+        && !status
+            .findings
+            .iter()
+            .any(|finding| finding.is(FindingKind::TwoClusters))
+    {
+        status
+            .findings
+            .insert(0, two_clusters(&address, "this machine"));
+        status.verdict = StatusVerdict::Critical;
+    }
+}
+
 /// Works like [`fetch`]. If only the second of two homes answers, it also returns what that home has.
 #[doc(hidden)]
 pub async fn fetch_with_copy(
     connection: &ClusterConnection,
 ) -> anyhow::Result<(StatusAnswer, Option<HomeCopy>)> {
-    let error = match connection.client().status().await {
+    let client = connection.client();
+    let (status, other) = tokio::join!(client.status(), Box::pin(client.find_other_cluster()));
+    let error = match status {
         Ok(mut status) => {
+            add_other_cluster(&mut status, other);
             status.volumes.iter_mut().for_each(list_mounts_once);
             return Ok((
                 StatusAnswer {
