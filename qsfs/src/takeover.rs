@@ -4,6 +4,7 @@
 //! main one of two homes is off, the cluster starts again from the copy on this machine, as with `qsfs metad recover`.
 
 mod forced;
+mod lost_changes;
 mod own_mount;
 mod safe_state;
 
@@ -49,6 +50,9 @@ pub(crate) struct TakeoverArguments {
     /// Take nothing over, but discard the states that earlier takeovers have set aside
     #[arg(long, conflicts_with = "state")]
     discard_newer: bool,
+    /// Take nothing over, but end the findings `CHANGE_LOST`, which list what the losing side had changed
+    #[arg(long, conflicts_with_all = ["state", "discard_newer"])]
+    dismiss_changes: bool,
     /// Carry out the plan; without this option it is only printed
     #[arg(long)]
     apply: bool,
@@ -67,6 +71,9 @@ pub(crate) async fn run(arguments: &TakeoverArguments) -> anyhow::Result<()> {
     let connection = connect(data)?;
     if arguments.discard_newer {
         return safe_state::discard_newer(&connection, arguments.apply).await;
+    }
+    if arguments.dismiss_changes {
+        return lost_changes::dismiss(&connection, arguments.apply).await;
     }
     let may_fall_back = arguments.state != Some(TakeoverState::Newest);
     let warning = match Machine::load(data)? {

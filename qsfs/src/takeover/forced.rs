@@ -42,6 +42,7 @@ pub(super) async fn plan(
          other's changes. When they meet again, {here} wins, and what only {other} has is kept there as stranded data",
         copy.as_ref().map(describe_age).unwrap_or_default()
     );
+    plan += "\nFences, retention and settings that are newer than this copy are missing until the homes meet";
     if let Some(main) = &main {
         write!(
             plan,

@@ -6,6 +6,7 @@ mod absent_ssd;
 mod album;
 mod household;
 mod losing_side;
+mod lost_changes;
 mod machine;
 mod released;
 mod roles;

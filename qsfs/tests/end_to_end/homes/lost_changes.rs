@@ -1,0 +1,115 @@
+//! What the losing side of a takeover had changed either holds again, or is listed.
+
+use super::machine::{Machine, Site};
+use super::takeover::{two_homes, wait_until_healthy};
+use crate::filled_cluster::assert_has;
+use qsfs_jepsen_tests::wait::holds;
+use qsfs_jepsen_tests::{wait_for, wait_for_success};
+use qsfs_proto::status::{FindingKind, Status};
+
+const LOCAL_ADMIN: &str = "--local-admin=@/data/metad";
+
+fn admin(machine: &Machine, line: &str) -> String {
+    machine.run(&format!("{LOCAL_ADMIN} {line}")).ok().stdout
+}
+
+/// The line of `qsfs client list` that has this word.
+fn client_line(machine: &Machine, word: &str) -> String {
+    let list = admin(machine, "client list");
+    let line = list.lines().find(|line| line.contains(word));
+    line.unwrap_or_else(|| panic!("no {word} in {list}"))
+        .to_owned()
+}
+
+fn lost_changes(machine: &Machine) -> Vec<String> {
+    let status = wait_for("a status", || {
+        let text = machine.run(&format!("{LOCAL_ADMIN} status --json")).stdout;
+        serde_json::from_str::<Status>(&text)
+            .ok()
+            .filter(|status| !status.quorum.leader.is_empty())
+            .ok_or(text)
+    });
+    let lost = status
+        .findings
+        .into_iter()
+        .filter(|finding| finding.is(FindingKind::ChangeLost));
+    lost.map(|finding| finding.text).collect()
+}
+
+/// A takeover from an old copy lifted fences, shortened retention and undid settings, and the status was ok.
+#[test]
+fn protections_of_the_loser_hold_again_and_its_other_changes_are_listed() {
+    let Some(site) = Site::new() else { return };
+    let [mut ams, mut par] = two_homes(&site);
+    wait_until_healthy(&ams);
+    par.shut_down();
+    ams.run("key export-kit photos --read-only --kit ~/reader.kit")
+        .ok();
+    for word in ["read-only", "agent-par"] {
+        let line = client_line(&ams, word);
+        let name = line.split_whitespace().next().unwrap();
+        // The command may exit with 3, because the agent that is off does not confirm the fence.
+        ams.run(&format!("{LOCAL_ADMIN} client fence {name} --apply"));
+        assert_has(&client_line(&ams, name), &["fenced"]);
+    }
+    admin(&ams, "volume set photos --retain 9d --quota 700MiB");
+    admin(&ams, "metad settings --scrub-interval 3d");
+    admin(
+        &ams,
+        "volume create papers --policy 1+1 --survive location=0,node=0 --kit ~/papers.kit",
+    );
+    ams.power_off();
+
+    par.power_on();
+    wait_for_success("the takeover", || par.run("takeover --data @/data --apply"));
+    admin(&par, "volume set photos --push-interval 7m");
+    ams.power_on();
+    wait_for("the list", || {
+        holds(!lost_changes(&par).is_empty(), "it is empty")
+    });
+    par.power_off();
+    par.power_on();
+    let lost = wait_for("the list after a restart", || {
+        Some(lost_changes(&par))
+            .filter(|lost| !lost.is_empty())
+            .ok_or("it is empty")
+    });
+    let all = lost.join("\n");
+    assert_has(
+        &all,
+        &[
+            "client fence agent-par",
+            "--quota 700MiB",
+            "--scrub-interval 3d",
+            "volume create papers",
+        ],
+    );
+    assert!(
+        !all.contains("push-interval") && !all.contains("retain"),
+        "{all}"
+    );
+    assert_has(&client_line(&par, "read-only"), &["fenced"]);
+    assert_has(&client_line(&par, "agent-par"), &["valid"]);
+    assert_has(&admin(&par, "volume info photos"), &["9 d"]);
+
+    for text in &lost {
+        let command = text
+            .split('`')
+            .nth(1)
+            .unwrap()
+            .strip_prefix("qsfs ")
+            .unwrap();
+        admin(
+            &par,
+            &command
+                .replace("--local-admin ", "")
+                .replace("--kit ", "--kit ~/"),
+        );
+    }
+    assert_has(&admin(&par, "volume info photos"), &["700 MiB"]);
+    par.run("takeover --data @/data --dismiss-changes").ok();
+    assert_eq!(lost_changes(&par), lost);
+    par.run("takeover --data @/data --dismiss-changes --apply")
+        .ok();
+    assert_eq!(lost_changes(&par), [""; 0]);
+}
