@@ -9,6 +9,7 @@ use crate::volume::pinned;
 use anyhow::{Context as _, bail};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use qsfs_proto::ErrorKind;
 use std::fs::{File, TryLockError};
 use std::os::unix::fs::PermissionsExt as _;
 use std::os::unix::process::CommandExt as _;
@@ -232,7 +233,17 @@ impl Process {
             if is_unmounted && !is_stopping {
                 return notice("the volume was unmounted; restart this command to mount it again");
             }
-            if !is_stopping && !is_held {
+            let code = ended.as_ref().ok().and_then(ExitStatus::code);
+            let stays_out =
+                self.service == Service::Metad && code == Some(ErrorKind::Held.exit_code().into());
+            if stays_out && !is_stopping && !is_held {
+                notice("the metadata node stays out of the cluster, and is not started again");
+                failed.send_replace(());
+                tokio::select! {
+                    () = until_held(self.hold.as_deref(), true) => {}
+                    _ = self.stopped.changed() => return,
+                }
+            } else if !is_stopping && !is_held {
                 let how = ended.map_or_else(|error| error.to_string(), |status| status.to_string());
                 notice(&format!(
                     "the {} has ended ({how}), and is started again",

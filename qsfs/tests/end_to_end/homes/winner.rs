@@ -106,6 +106,7 @@ fn a_replaced_machine_is_reported_and_gets_no_vote() {
     );
     par.power_on();
     wait_for_log(&site, "ams", "another node has taken its place");
+    wait_for_log(&site, "ams", "is not started again");
     ams.power_off();
     let quorum = wait_for("one cluster", || ask(false)).quorum;
     assert_eq!((quorum.leader.as_str(), quorum.voters), ("new", 1));
