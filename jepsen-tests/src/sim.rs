@@ -16,6 +16,8 @@ pub mod apply_observer;
 pub mod broken;
 pub mod disk;
 mod distance;
+#[doc(hidden)]
+pub(crate) mod homes;
 pub mod host;
 pub(crate) mod leases;
 pub mod nemesis;

@@ -226,3 +226,43 @@ fn every_broken_variant_is_caught() {
     let missed = missed.into_inner().unwrap();
     assert!(missed.is_empty(), "no checker noticed: {missed:?}");
 }
+
+#[test]
+fn takeovers_leave_one_cluster_with_every_protection() {
+    let mut runs = (1..=2_u64).flat_map(|seed| ["2", "3"].map(|homes| (seed.to_string(), homes)));
+    in_parallel(
+        move || runs.next(),
+        |(seed, homes)| {
+            let ended = sim(&[&seed, "--homes", homes]);
+            assert!(
+                ended.clean,
+                "{}\nreplay it with: just sim {seed} --homes {homes}",
+                ended.output
+            );
+        },
+    );
+}
+
+#[test]
+fn each_seeded_bug_of_takeovers_is_caught_by_its_check() {
+    for (bug, homes, check) in [
+        ("never-stands-down", "2", "clusters"),
+        ("merges-nothing", "2", "protection"),
+        ("admits-both", "3", "votes"),
+        ("forgets-log", "2", "commits"),
+    ] {
+        let is_caught = (1..=SEEDS_FOR_VARIANT).any(|seed| {
+            let ended = sim(&[
+                &seed.to_string(),
+                "--homes",
+                homes,
+                "--rounds",
+                "1",
+                "--bug",
+                bug,
+            ]);
+            ended.output.contains(&format!("VIOLATION {check}:"))
+        });
+        assert!(is_caught, "no seed catches {bug}");
+    }
+}

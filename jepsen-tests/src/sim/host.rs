@@ -33,7 +33,7 @@ pub fn address(name: &str) -> String {
     format!("{name}:{PORT}")
 }
 
-fn genesis(world: &SimWorld) -> Genesis {
+pub(super) fn genesis(world: &SimWorld) -> Genesis {
     let day_ms = 86_400_000;
     let tokens = (1..=TOKENS).map(|number| (token_hash(number), Role::Metad, day_ms));
     Genesis {

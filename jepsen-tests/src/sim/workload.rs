@@ -359,7 +359,12 @@ impl Worker {
     }
 }
 
-fn record(volume: u8, datafile: &Datafile, epoch: u64, bad_place: bool) -> EncodingRecord {
+pub(super) fn record(
+    volume: u8,
+    datafile: &Datafile,
+    epoch: u64,
+    bad_place: bool,
+) -> EncodingRecord {
     let shards = (0..4).map(|shard| Shard {
         backend: BackendId(if bad_place {
             1

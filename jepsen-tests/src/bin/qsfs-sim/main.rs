@@ -3,11 +3,13 @@
 //!
 //! ```text
 //! qsfs-sim SEED [--faults partition,crash,…] [--span MS] [--broken VARIANT [--rounds N]] [--trace]
+//! qsfs-sim SEED --homes 2|3 [--bug BUG] [--rounds N] [--trace]
 //! ```
 
 mod entropy;
 
-use qsfs_jepsen_tests::internal::LEASES;
+use clap::ValueEnum as _;
+use qsfs_jepsen_tests::internal::{HomesBug, HomesOptions, LEASES, run_homes};
 use qsfs_jepsen_tests::sim::broken::Variant;
 use qsfs_jepsen_tests::sim::plan::{ABSENCE, DISTANCE, KINDS};
 use qsfs_jepsen_tests::sim::{PANICS, SimOptions, run};
@@ -18,7 +20,8 @@ use std::time::Instant;
 /// Default virtual time with faults, in milliseconds.
 const SPAN_MS: u64 = 12_000;
 
-fn options() -> Result<SimOptions, String> {
+fn options() -> Result<(SimOptions, HomesOptions), String> {
+    let mut homes = HomesOptions::default();
     let mut arguments = std::env::args().skip(1);
     let mut options = SimOptions {
         seed: 1,
@@ -37,6 +40,19 @@ fn options() -> Result<SimOptions, String> {
             "--trace" => options.echo = true,
             "--span" => options.span_ms = number(arguments.next())?,
             "--rounds" => options.rounds = number(arguments.next())?,
+            "--homes" => {
+                homes.homes = match number(arguments.next())? {
+                    2 => 2,
+                    3 => 3,
+                    _ => return Err("there can be 2 or 3 homes".into()),
+                }
+            }
+            "--bug" => {
+                homes.bug = Some(HomesBug::from_str(
+                    &arguments.next().unwrap_or_default(),
+                    false,
+                )?)
+            }
             "--faults" => {
                 let wanted = arguments.next().unwrap_or_default();
                 let kinds = KINDS.iter().chain([&ABSENCE, &DISTANCE, &LEASES]);
@@ -59,11 +75,11 @@ fn options() -> Result<SimOptions, String> {
             seed => options.seed = number(Some(seed.to_owned()))?,
         }
     }
-    Ok(options)
+    Ok((options, homes))
 }
 
 fn main() -> ExitCode {
-    let options = match options() {
+    let (options, homes) = match options() {
         Ok(options) => options,
         Err(error) => {
             eprintln!("qsfs-sim: {error}");
@@ -89,7 +105,10 @@ fn main() -> ExitCode {
     }));
     let began = Instant::now();
     entropy::begin(options.seed);
-    let report = run(&options, entropy::advance);
+    let report = match homes.homes {
+        0 => run(&options, entropy::advance),
+        _ => run_homes(&options, homes, entropy::advance),
+    };
     entropy::end();
     let (lines, hash) = &report.trace;
     println!(
