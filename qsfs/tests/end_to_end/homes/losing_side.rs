@@ -276,8 +276,9 @@ fn disks_that_return_without_their_system_report_the_files_of_every_volume() {
     }
 
     par.power_on();
-    par.wait_to_read("old", "old");
+    par.wait_until_mounted();
     par.run("takeover --data @/data --apply").ok();
+    par.wait_to_read("old", "old");
     let token = par
         .run("--local-admin=@/data/metad token create --role metad --ttl 1d")
         .ok()

@@ -196,6 +196,12 @@ impl Machine {
         });
     }
 
+    /// A second home that starts alone may show a state from before the last push, until it takes over.
+    #[track_caller]
+    pub(crate) fn wait_until_mounted(&self) {
+        qsfs_jepsen_tests::wait_for_success("the mount", || self.run("cache status @-mount"));
+    }
+
     pub(crate) fn is_writable(&self) -> bool {
         let flags = nix::sys::statvfs::statvfs(&self.mount()).map(|found| found.flags());
         process::is_mounted(&self.mount())
