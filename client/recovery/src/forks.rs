@@ -10,6 +10,7 @@ use crate::disks::DiskError;
 use crate::disks::contents::{StripeCatalog, StripeSource};
 use crate::disks::state::{ChosenChain, JournalSearch, LabelFacts, WantedState};
 use crate::disks::volume::replay_chain;
+use crate::salvage::chain::{MetaSpan, follows_closely};
 use crate::unpushed::{Unpushed, UnpushedEpoch};
 use qsfs_proto::api::{MetadError, Mutation};
 use qsfs_proto::client::{MetadClient, Timing};
@@ -28,6 +29,13 @@ use std::path::{Path, PathBuf};
 /// The number of datafiles whose stripes one request asks for.
 const PAGE_DATAFILES: usize = 128;
 
+/// Whether a replay would leave out operations of another writer, because the checkpoint has their numbers.
+fn skips_operations(checkpoint: &MetaSpan, next: &MetaSpan) -> bool {
+    next.first.is_some_and(|first| first <= checkpoint.last)
+        && next.epoch > checkpoint.epoch
+        && !follows_closely(checkpoint.id, next.id)
+}
+
 /// The access to the forks of one volume, which need not be known to the winning side.
 pub struct ForkReader {
     client: MetadClient,
@@ -45,7 +53,7 @@ impl ForkReader {
         };
         let own = ClientId::random(&mut os_rng());
         Ok(Self {
-            client: context.client_with(&LiveIdentity::from(&identity), own, Timing::default())?,
+            client: context.client_with(LiveIdentity::from(&identity), own, Timing::default())?,
             identity,
             volume: kit.volume_id,
             key: kit.key.clone(),
@@ -113,6 +121,14 @@ impl ForkReader {
         {
             damage.push("the disks with its newest journal have not returned".to_owned());
         }
+        if let [checkpoint, next, ..] = spans[..]
+            && skips_operations(&checkpoint, &next)
+        {
+            damage.push(
+                "it continues an earlier state that is no longer known; try `qsfs extract`"
+                    .to_owned(),
+            );
+        }
         let common = match search
             .choose(WantedState::Journal(fork.head, fork.former_epoch), &label)
             .await
@@ -150,6 +166,21 @@ impl ForkReader {
                 .filter(|remark| remark.is_loss())
                 .map(ToString::to_string),
         );
+        let common_snapshots = common.namespace.snapshots()?;
+        for snapshot in losing.filesystem.namespace().snapshots()? {
+            if !snapshot.scheduled
+                && !snapshot.removed
+                && common_snapshots
+                    .iter()
+                    .all(|other| other.created != snapshot.created)
+            {
+                damage.push(format!(
+                    "the snapshot {} is not exported; `qsfs extract --state journal-{}` gets it from the disks",
+                    String::from_utf8_lossy(&snapshot.name).escape_debug(),
+                    spans.last().map_or(fork.head, |span| span.id)
+                ));
+            }
+        }
         let changed = differences::find(losing.filesystem.namespace(), &common.namespace)?;
         let kept = UnpushedEpoch {
             epoch,

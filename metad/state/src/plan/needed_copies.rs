@@ -88,9 +88,7 @@ pub(super) fn need_for<K: Kv>(
 ) -> Result<CopyNeed, KvError> {
     let sites = index.sites();
     let name = (place.volume, place.datafile);
-    let record = state.record(place.volume, place.datafile)?;
-    if record.is_none()
-        && let Some(backend) = index.backends().find(|backend| backend.id == place.backend)
+    if let Some(backend) = index.backends().find(|backend| backend.id == place.backend)
         && state.is_needed_by_fork(&tombstone.record, backend, index.backends())?
     {
         return Ok(CopyNeed::Always);
@@ -102,7 +100,10 @@ pub(super) fn need_for<K: Kv>(
     let kept = StripeCopies::of_tombstone_with_damaged(tombstone, sites);
     let helps_after =
         |loss: &NamedLoss| !loss.hits(backend) && kept.are_readable_after(loss, |_| true);
-    let Some(record) = record else {
+    let Some(record) = state.record(place.volume, place.datafile)? else {
+        if state.may_complete_fork(tombstone)? {
+            return Ok(CopyNeed::SafeState);
+        }
         let found = index.found_states.get(&volume.id);
         return Ok(
             match index

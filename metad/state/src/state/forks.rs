@@ -91,6 +91,11 @@ impl Fork {
         (self.former_epoch..self.epoch).contains(&record.epoch)
     }
 
+    /// Whether only the losing side can have pushed this datafile, as opposed to one that it has encoded again.
+    fn is_losing(&self, (epoch, id): JournalAge) -> bool {
+        (epoch, id) > (self.former_epoch, self.head.datafile) && epoch < self.epoch
+    }
+
     fn key(&self) -> RowKey {
         single(&format!("fork-{}-{:020}", self.volume, self.epoch.0))
     }
@@ -195,14 +200,11 @@ fn note_stripe<K: Kv>(
     if forks.is_empty() && !is_backup && state.kept_volume(found.volume)?.is_none() {
         forks.push(Fork::new(found.volume, search));
     }
-    let Some(mut fork) = forks.into_iter().find(|fork| fork.has_epoch(found)) else {
+    let Some(mut fork) = forks.into_iter().find(|fork| found.epoch < fork.epoch) else {
         return Ok(());
     };
-    let known = state.known_stripes(found.volume, found.datafile)?;
-    if found.stream == Stream::Meta {
-        if age(found) <= (fork.former_epoch, fork.head.datafile) {
-            return Ok(());
-        }
+    if found.stream == Stream::Meta && fork.is_losing(age(found)) {
+        let known = state.known_stripes(found.volume, found.datafile)?;
         fork.newest = fork.newest.max(age(found));
         if known
             .iter()
@@ -211,19 +213,17 @@ fn note_stripe<K: Kv>(
             fork.settled = fork.settled.max(age(found));
         }
     }
-    // Otherwise it is only another encoding of a datafile that both sides have.
-    if known.iter().all(|known| known.epoch != found.epoch) {
-        let mut stripe = state
-            .row(&stripe_key(found))?
-            .unwrap_or_else(|| found.clone());
-        for (shard, new) in stripe.shards.iter_mut().zip(&found.shards) {
-            if new.state == ShardState::Stored {
-                shard.clone_from(new);
-                fork.backends.insert(new.backend);
-            }
+    // An older datafile is noted too, because the losing side may have deleted the stripe that the winner knows.
+    let mut stripe = state
+        .row(&stripe_key(found))?
+        .unwrap_or_else(|| found.clone());
+    for (shard, new) in stripe.shards.iter_mut().zip(&found.shards) {
+        if new.state == ShardState::Stored {
+            shard.clone_from(new);
+            fork.backends.insert(new.backend);
         }
-        state.put_row(stripe_key(found), &stripe);
     }
+    state.put_row(stripe_key(found), &stripe);
     state.put_row(fork.key(), &fork);
     Ok(())
 }
@@ -270,6 +270,15 @@ pub(super) fn settle<K: Kv>(
     fork.settled = fork.settled.max(fork.newest);
     fork.is_discarded = discard;
     state.put_row(fork.key(), &fork);
+    // Without a newer epoch, the former writer would commit its history again, although the shards are deleted.
+    if discard
+        && let Some(mut volume) = state.volume(volume)?
+        && volume.epoch.0 == state.restarted_at_s()?
+    {
+        volume.epoch = volume.epoch.next();
+        volume.lease = None;
+        state.put_volume(&volume);
+    }
     remove_settled(state, now_ms)?;
     Ok(Applied::Done)
 }
@@ -294,7 +303,13 @@ fn remove_stripes<K: Kv>(state: &mut State<K>, fork: &Fork, now_ms: u64) -> Resu
     let mut backends = state.backends()?;
     backends.retain(|backend| backend.intent != Intent::Retire);
     let stripes: Vec<EncodingRecord> = state.rows(&stripes_key(fork.volume).done())?;
-    for stripe in stripes.iter().filter(|stripe| fork.has_epoch(stripe)) {
+    let forks = state.forks_of(fork.volume)?;
+    let keeps_older = forks.iter().any(Fork::is_stranded);
+    let is_older = |stripe: &EncodingRecord| !forks.iter().any(|fork| fork.is_losing(age(stripe)));
+    for stripe in stripes
+        .iter()
+        .filter(|stripe| fork.is_losing(age(stripe)) || (is_older(stripe) && !keeps_older))
+    {
         state.delete(stripe_key(stripe));
         let is_known = state
             .known_stripes(stripe.volume, stripe.datafile)?
@@ -303,7 +318,7 @@ fn remove_stripes<K: Kv>(state: &mut State<K>, fork: &Fork, now_ms: u64) -> Resu
         let places: Vec<_> = stored_places(stripe)
             .filter(|(id, _)| backends.iter().any(|backend| backend.id == *id))
             .collect();
-        if fork.is_discarded && !is_known && !places.is_empty() {
+        if fork.is_discarded && fork.has_epoch(stripe) && !is_known && !places.is_empty() {
             tombstones::add_tombstone(state, stripe, places, now_ms.saturating_add(grace_ms))?;
         }
     }
@@ -353,38 +368,65 @@ impl<K: Kv> State<K> {
         Ok(backends)
     }
 
-    /// Whether the losing side of a takeover may need this released datafile on `backend`, which is one of `all`.
+    /// Whether the losing side of a takeover may need the tombstone of this record on `backend`, which is one of `all`.
     pub(crate) fn is_needed_by_fork<'a>(
         &self,
         record: &EncodingRecord,
         backend: &Backend,
-        mut all: impl Iterator<Item = &'a Backend>,
+        all: impl Iterator<Item = &'a Backend>,
     ) -> Result<bool, KvError> {
         let Some(search) = self.row::<ForkSearch>(&search_key())? else {
             return Ok(false);
         };
         let forks = self.forks_of(record.volume)?;
         let is_successor = |fork: &Fork| fork.successors.contains(&record.datafile);
-        let concerned: Vec<_> = forks
-            .iter()
-            .filter(|fork| record.epoch < fork.epoch || is_successor(fork))
+        let concerns = |fork: &Fork| record.epoch < fork.epoch || is_successor(fork);
+        if !forks.iter().any(concerns) {
+            return Ok(false);
+        }
+        let unsearched: Vec<_> = all
+            .filter(|other| other.intent != Intent::Retire && !search.searched.contains(&other.id))
             .collect();
-        if concerned.is_empty() || concerned.iter().any(|fork| fork.is_stranded()) {
-            return Ok(!concerned.is_empty());
-        }
-        let is_unsearched = |other: &Backend| {
-            other.intent != Intent::Retire && !search.searched.contains(&other.id)
+        // The journals may be on another disk of a returning home. While that home is off, the others need their space.
+        let is_awaited = |other: &&Backend| match other.verdict {
+            Verdict::Up => true,
+            verdict => verdict < Verdict::Lost && other.location == backend.location,
         };
-        if forks.iter().any(is_successor) {
-            return Ok(all.any(is_unsearched)
-                || self.log_time_ms()? < search.searched_ms + SUCCESSORS_KEPT_MS);
+        if unsearched.iter().any(is_awaited) {
+            return Ok(true);
         }
-        // The journals may be on another disk of the returning home. The other homes need their space meanwhile.
-        Ok(all.any(|other| {
-            is_unsearched(other)
-                && other.location == backend.location
-                && other.verdict < Verdict::Lost
+        if self.record(record.volume, record.datafile)?.is_some() {
+            return Ok(false);
+        }
+        let may_be_compared =
+            !unsearched.is_empty() || self.log_time_ms()? < search.searched_ms + SUCCESSORS_KEPT_MS;
+        // Without the common journals no stranded file has a name, and the absent disks may be unable to read them.
+        let is_common = |fork: &Fork| {
+            record.stream == Stream::Meta
+                && (fork.head.recover_from..=fork.head.datafile).contains(&record.datafile)
+        };
+        Ok(forks.iter().any(|fork| {
+            (concerns(fork) && fork.is_stranded())
+                || (is_successor(fork) && may_be_compared)
+                || (is_common(fork) && !unsearched.is_empty())
         }))
+    }
+
+    /// Whether unsearched backends may have changes to a file in this released datafile, and cannot read it alone.
+    pub(crate) fn may_complete_fork(&self, tombstone: &Tombstone) -> Result<bool, KvError> {
+        let record = &tombstone.record;
+        if self
+            .row::<ForkSearch>(&search_key())?
+            .is_none_or(|search| record.epoch >= search.epoch)
+        {
+            return Ok(false);
+        }
+        let unsearched = self.unsearched_backends()?;
+        let theirs = tombstone
+            .kept_copies()
+            .filter(|(id, _)| unsearched.iter().any(|backend| backend.id == *id));
+        Ok(!unsearched.is_empty()
+            && BTreeSet::from_iter(theirs.map(|(_, shard)| shard)).len() < record.geometry.data())
     }
 
     fn stranded_stripes(
@@ -408,7 +450,7 @@ impl<K: Kv> State<K> {
             stripes.retain(|stripe| {
                 forks
                     .iter()
-                    .any(|fork| fork.is_stranded() && fork.has_epoch(stripe))
+                    .any(|fork| fork.is_stranded() && stripe.epoch < fork.epoch)
             });
         }
         Ok(stripes)
@@ -476,17 +518,26 @@ impl<K: Kv> State<K> {
             let mut common = BTreeSet::new();
             let mut stranded = BTreeSet::new();
             if fork.is_stranded() {
-                let chain = (fork.head.recover_from, fork.head.datafile);
+                // A later writer of the losing side may continue a retained state to which it has rolled back.
+                let oldest = self
+                    .retained_states(volume, 0, 1)?
+                    .pop()
+                    .filter(|_| fork.newest.0 > fork.former_epoch);
+                let first = oldest
+                    .map_or(fork.head, |state| state.head)
+                    .recover_from
+                    .min(fork.head.recover_from);
+                let chain = (first, fork.head.datafile);
                 common = self.journals_in((Table::Record, volume), chain, |record| record)?;
                 common.extend(self.journals_in(
                     (Table::Tombstone, volume),
-                    chain,
+                    (DatafileId(0), chain.1),
                     |row: Tombstone| row.record,
                 )?);
                 let all = (DatafileId(0), DatafileId(u64::MAX));
                 stranded =
                     self.journals_in((Table::StrandedStripe, volume), all, |record| record)?;
-                stranded.retain(|(epoch, _)| (fork.former_epoch..fork.epoch).contains(epoch));
+                stranded.retain(|journal| fork.is_losing(*journal));
                 stranded.insert(fork.newest);
             }
             forks.push(VolumeFork {

@@ -2,7 +2,7 @@
 
 use super::cases::{commit, head};
 use super::*;
-use qsfs_types::api::MetadError;
+use qsfs_types::api::{MetadError, Verdict};
 use qsfs_zstor::id::VolumeId;
 
 const TAKEOVER: Epoch = Epoch(1_797_000_000);
@@ -55,13 +55,13 @@ fn settle(cluster: &mut MemoryCluster, journal: u64, discard: bool) -> Result<Ap
     })
 }
 
-/// The backends that would keep the common datafile after its release.
+/// The backends that would keep a released datafile from before the takeover.
 fn keeping(cluster: &MemoryCluster) -> Vec<u64> {
     let state = cluster.state();
     let all = state.backends().unwrap();
     let keeps = |one: &&_| {
         state
-            .is_needed_by_fork(&whole(9, Stream::Data), one, all.iter())
+            .is_needed_by_fork(&whole(7, Stream::Data), one, all.iter())
             .unwrap()
     };
     all.iter().filter(keeps).map(|one| one.id.0).collect()
@@ -78,6 +78,10 @@ fn deletions(cluster: &MemoryCluster) -> usize {
 #[test]
 fn a_returning_home_deletes_nothing_until_it_is_searched_and_its_work_is_discarded() {
     let mut cluster = taken_over();
+    assert_eq!(keeping(&cluster), [1, 2, 3, 4]);
+    cluster
+        .internal(Command::SetVerdicts(vec![(BackendId(2), Verdict::Down)]))
+        .unwrap();
     search(&mut cluster, 1, &[whole(11, Stream::Data)]);
     assert_eq!(
         (stranded(&cluster), keeping(&cluster)),
@@ -113,6 +117,12 @@ fn a_returning_home_deletes_nothing_until_it_is_searched_and_its_work_is_discard
     assert_eq!(deletions(&cluster), 0);
 
     settle(&mut cluster, 12, true).unwrap();
+    let epoch = cluster.state().existing_volume(VOLUME).unwrap().epoch;
+    assert_eq!(
+        epoch,
+        TAKEOVER.next(),
+        "the former writer must not continue"
+    );
     assert_eq!(
         (stranded(&cluster), keeping(&cluster), deletions(&cluster)),
         (vec![], vec![], 1)
@@ -178,4 +188,42 @@ fn a_volume_that_only_the_losing_side_has_is_stranded() {
         cluster.state().volume_forks(volume).unwrap().forks[0].stranded,
         [DatafileId(2)]
     );
+}
+
+/// With 4+2 over three locations, the winner deleted the common journals, and no stranded file could be read.
+#[test]
+fn the_winner_keeps_what_an_absent_home_cannot_read_alone() {
+    let mut cluster = taken_over();
+    let epoch = cluster.acquire(2, true).unwrap();
+    let checkpoint = EncodingRecord {
+        epoch,
+        ..whole(500, Stream::Meta)
+    };
+    cluster
+        .mutate(commit(epoch, vec![checkpoint], head(500, 500)))
+        .unwrap();
+    let datafiles = vec![DatafileId(9), DatafileId(10)];
+    cluster
+        .mutate(Mutation::ReleaseDatafiles {
+            volume: VOLUME,
+            epoch,
+            datafiles,
+        })
+        .unwrap();
+    let lost = [1, 2].map(|id| (BackendId(id), Verdict::Lost));
+    cluster.internal(Command::SetVerdicts(lost.into())).unwrap();
+    let state = cluster.state();
+    let all = state.backends().unwrap();
+    assert!(
+        state
+            .is_needed_by_fork(&whole(10, Stream::Meta), &all[3], all.iter())
+            .unwrap()
+    );
+    let mut data = state
+        .tombstone_of(&whole(9, Stream::Data))
+        .unwrap()
+        .unwrap();
+    assert!(!state.may_complete_fork(&data).unwrap());
+    data.places.pop_first();
+    assert!(state.may_complete_fork(&data).unwrap());
 }
