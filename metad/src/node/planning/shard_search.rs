@@ -26,10 +26,10 @@ use qsfs_shards::ShardClients;
 use qsfs_shards::scan::{locate, stripe_of};
 use qsfs_shards::stripes::assemble_one;
 use qsfs_zstor::codec::Stripe;
-use qsfs_zstor::id::{BackendId, ShardHash};
+use qsfs_zstor::id::{BackendId, Salt, ShardHash};
 use qsfs_zstor::piece::PieceKey;
 use qsfs_zstor::record::{EncodingRecord, ShardState};
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashSet};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -133,6 +133,7 @@ impl ShardSearch {
             .machine()
             .read(|state| state.unsearched_backends())?;
         let may_have_fork = unsearched.iter().any(|one| one.id == backend);
+        let mut present = HashSet::new();
         let mut cursor = None;
         while let Some(page) = search
             .clients
@@ -149,9 +150,13 @@ impl ShardSearch {
                 search.check(backend, *key).await?;
             }
             for keys in keys.chunks(UNKNOWN_AT_ONCE).filter(|_| may_have_fork) {
+                present.extend(keys.iter().map(|key| (key.salt, key.shard)));
                 search.note_unknown(backend, keys).await?;
             }
             cursor = Some(page.cursor);
+        }
+        if may_have_fork {
+            search.report_missing(backend, &present).await?;
         }
         if may_have_fork
             && !search
@@ -220,6 +225,54 @@ impl BackendSearch<'_> {
         {
             true => Ok(()),
             false => Err("the unknown stripes were not committed".into()),
+        }
+    }
+
+    /// Reports the shards that a losing side has deleted for lack of space. A scrub would take days to notice that.
+    async fn report_missing(
+        &self,
+        backend: BackendId,
+        present: &HashSet<(Salt, u32)>,
+    ) -> Result<(), SearchFailure> {
+        let machine = self.consensus.machine();
+        let mut after = None;
+        loop {
+            let page = machine.read(|state| state.shards_on(backend, after, UNKNOWN_AT_ONCE))?;
+            if page.is_empty() {
+                return Ok(());
+            }
+            after = page.last().copied();
+            let mut reports = Vec::new();
+            for (volume, datafile, shard) in page {
+                let record = machine.read(|state| state.record(volume, datafile))?;
+                let Some(record) = record.filter(|record| !present.contains(&(record.salt, shard)))
+                else {
+                    continue;
+                };
+                // The shard may have arrived after its place in the listing.
+                if stripe_of(
+                    &self.clients,
+                    backend,
+                    Stripe::of(&record)?.piece_key(shard, 0),
+                )
+                .await
+                .is_none()
+                {
+                    reports.push(ShardReport {
+                        volume: record.volume,
+                        datafile: record.datafile,
+                        shard,
+                        backend,
+                        state: ShardState::Missing,
+                        by_scrub: false,
+                    });
+                }
+            }
+            self.clients.client(backend)?;
+            if !reports.is_empty() && !self.commit(Command::ReportSpareShards(reports)).await {
+                return Err("the missing shards were not committed".into());
+            }
+            tokio::task::yield_now().await;
         }
     }
 
