@@ -332,6 +332,15 @@ async fn retire(connection: &ClusterConnection, id: u64, apply: bool) -> anyhow:
             backend.shards
         );
     }
+    if !backend.is(BackendState::Up)
+        && let Some(volume) = connection.client().volumes().await?.first()
+        && connection.client().forks(volume.id).await?.unsearched > 0
+    {
+        crate::output::notice(
+            "if this disk has not been back since the last takeover, it may have the only copy of later files; look \
+             with `qsfs extract --list` before you wipe it",
+        );
+    }
     if !backend.tails.is_empty() {
         anyhow::bail!(
             "{}. `qsfs backend drain {id} --apply --wait 10m` returns when the backend is empty",

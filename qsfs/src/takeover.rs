@@ -95,6 +95,7 @@ pub(crate) async fn run(arguments: &TakeoverArguments) -> anyhow::Result<()> {
             if homes.main.as_ref() == Some(&here) {
                 stay_main(&here, &fallbacks, arguments)?.then_some(lost)
             } else {
+                own_mount::check_kit(connection.client(), data).await?;
                 let from = homes
                     .main
                     .map_or(String::new(), |main| format!(" instead of {main}"));

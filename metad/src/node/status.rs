@@ -106,6 +106,7 @@ struct StateView {
     segments: BTreeMap<qsfs_zstor::id::VolumeId, Vec<TailSegment>>,
     stranded: BTreeMap<qsfs_zstor::id::VolumeId, Vec<StrandedReport>>,
     mirrors: BTreeMap<qsfs_zstor::id::VolumeId, Vec<MirrorReport>>,
+    unsearched: Vec<Backend>,
     fork_findings: Vec<Finding>,
     safe_state_findings: BTreeMap<qsfs_zstor::id::VolumeId, Vec<Finding>>,
     set_aside: BTreeMap<qsfs_zstor::id::VolumeId, qsfs_proto::internal::SetAsideStatus>,
@@ -262,6 +263,7 @@ fn state_view(state: &State<&Rows>, now_ms: u64) -> Result<StateView, KvError> {
         segments,
         stranded,
         mirrors,
+        unsearched: state.unsearched_backends()?,
         fork_findings: stranded::find_in_forks(state)?,
         safe_state_findings,
         set_aside,
@@ -469,6 +471,7 @@ fn assemble(
     found.extend(full_in_s.and_then(forecast::find));
     found.extend(absent_tails);
     tails::find_blocked_drains(&inputs, &state.tails, &mut found);
+    stranded::warn_of_unsearched(&state.unsearched, &mut found);
     found.extend(state.fork_findings.iter().cloned());
     state.retention.find_in_cluster(&mut found);
     for (volume, ..) in &state.volumes {

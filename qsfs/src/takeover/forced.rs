@@ -42,7 +42,8 @@ pub(super) async fn plan(
          other's changes. When they meet again, {here} wins, and what only {other} has is kept there as stranded data",
         copy.as_ref().map(describe_age).unwrap_or_default()
     );
-    plan += "\nFences, retention and settings that are newer than this copy are missing until the homes meet";
+    plan += "\nFences, retention and settings that are newer than this copy are missing until the homes meet.\n\
+             If the other system disk is lost, they never return, so repeat them";
     if let Some(main) = &main {
         write!(
             plan,
@@ -68,9 +69,18 @@ pub(super) async fn plan(
             disk.id, disk.node
         )?;
     }
-    let mounted = super::own_mount::volume(&client, data)
-        .await
-        .map(|volume| volume.name);
+    if let Err(obstacle) = super::own_mount::check_kit(&client, data).await {
+        write!(plan, "\nWarning: {obstacle}")?;
+    }
+    let mounted = super::own_mount::volume(&client, data).await;
+    if let Some(lease) = mounted.as_ref().and_then(|volume| volume.lease.as_ref()) {
+        write!(
+            plan,
+            "\nThis machine takes the place of the writer {}, whose unsent changes become stranded data",
+            lease.holder.escape_debug()
+        )?;
+    }
+    let mounted = mounted.map(|volume| volume.name);
     for volume in &status.volumes {
         let name = &volume.name;
         if may_fall_back {
@@ -135,7 +145,7 @@ fn describe_age(copy: &HomeCopy) -> String {
         Some(age_ms) => format!(" of {date}, {} ago", units::seconds(age_ms.div_ceil(1_000))),
         None => format!(
             " of {date}.\nThe copy has not been up to date since this machine was started. Later changes are \
-             missing.\nIf the agent here has run for longer, its disks have them, and the status will report them as stranded"
+             missing.\nIf the agent here has run for longer, its disks have them as stranded data"
         ),
     }
 }

@@ -9,6 +9,8 @@ use qsfs_fuse_client::fuse::MountedVolume;
 use qsfs_proto::api::{Handover, Lease, Mutation, Volume};
 use qsfs_proto::client::MetadClient;
 use qsfs_volume::control::{Client, Report, requests};
+use qsfs_volume::kit::RecoveryKit;
+use qsfs_volume::store::layout::StateDir;
 use std::path::Path;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
@@ -56,6 +58,24 @@ async fn report_of(dir: &Path) -> anyhow::Result<Report> {
         Ok(client.call(requests::Report).await?)
     };
     timeout(REPORT_WAIT_MAX, asking).await?
+}
+
+/// Fails if the key of the volume was rotated, and the mount of this machine still has the former kit.
+pub(super) async fn check_kit(client: &MetadClient, data: &Path) -> anyhow::Result<()> {
+    let machine = Machine::load(data)?;
+    if let Some(dir) = machine.as_ref().and_then(Machine::mount_point)
+        && let Some(volume) = volume(client, data).await
+        && let Ok(report) = report_of(dir).await
+        && let Ok(kit) = RecoveryKit::load(&StateDir::new(report.state_dir).kit())
+        && kit.verify(&volume).is_err()
+    {
+        bail!(
+            "the kit of this machine lacks the present key of {}, so its mount cannot write. Repeat its set-up with \
+             the newest kit, as in `qsfs join --kit FILE`",
+            volume.name
+        );
+    }
+    Ok(())
 }
 
 /// Fails with the reason unless the mount writes. Allows it to take the place of a silent writer.
@@ -114,6 +134,7 @@ pub(super) async fn wait_for_mount(
     };
     let deadline = Instant::now() + WAIT_MAX;
     while let Err(reason) = make_writer(connection.client(), data, dir).await {
+        check_kit(connection.client(), data).await?;
         if Instant::now() > deadline {
             bail!(
                 "{} is not writable yet, but the takeover continues: {reason:#}. If the log of the mount reports \

@@ -314,13 +314,20 @@ impl<K: Kv> ChoiceComparison<'_, K> {
         if let VolumeChoice::Name(name) = choice
             && !self.is_common(&Choice::Volume(id, VolumeChoice::Exists))
         {
-            let policy = self.loser.choices.iter().find_map(|choice| match choice {
+            let options = self.loser.choices.iter().filter_map(|choice| match choice {
                 Choice::Volume(of, VolumeChoice::Policy(policy)) if *of == id => {
                     Some(policy_options(policy))
                 }
+                Choice::Volume(
+                    of,
+                    VolumeChoice::Retention {
+                        wanted_ms: ms @ 1..,
+                        ..
+                    },
+                ) if *of == id => Some(format!("--retain {}", duration_argument(*ms))),
                 _ => None,
             });
-            let policy = policy.unwrap_or_default();
+            let options = Vec::from_iter(options).join(" ");
             match self.state.kept_volume(id)? {
                 Some(removed) => self.list(
                     &format!("brought {name} back"),
@@ -330,7 +337,7 @@ impl<K: Kv> ChoiceComparison<'_, K> {
                     &format!(
                         "created {name}. Keep its kit, without which its files cannot be read"
                     ),
-                    &format!("volume create {name} {policy} --kit {name}-again.kit"),
+                    &format!("volume create {name} {options} --kit {name}-again.kit"),
                 ),
             }
         }
@@ -382,7 +389,7 @@ impl<K: Kv> ChoiceComparison<'_, K> {
             }
             VolumeChoice::Key(_) => {
                 let what = format!(
-                    "rotated the key of {name}. Keep the kit of that rotation, and rotate again"
+                    "rotated the key of {name}. Keep the kit of that rotation, export stranded data, and rotate again"
                 );
                 self.push(
                     None,
@@ -398,10 +405,10 @@ impl<K: Kv> ChoiceComparison<'_, K> {
                 self.list("changed a policy", &repeat);
             }
             VolumeChoice::Option(option) => {
-                self.list(
-                    "changed a setting",
-                    &format!("--local-admin volume set {name} {option}"),
-                );
+                // It is not applied, because it would keep the owner from recovering the cluster with the kit.
+                let is_protection = option == "--kit-recovers-cluster no";
+                let repeat = format!("--local-admin volume set {name} {option}");
+                self.push(None, is_protection, ("changed a setting", &repeat));
             }
             VolumeChoice::Drills { every_ms } => {
                 let repeat = format!("drill {name} --schedule {}", duration_or_off(*every_ms));

@@ -1,9 +1,9 @@
-//! The findings about stranded changes: those of a former writer or of a takeover's losing side, which the volume may lack.
+//! The findings about stranded changes: those of a former writer or of a takeover's losing side.
 
 use crate::state::State;
 use crate::state::kv::{Kv, KvError};
 use crate::state::stranded::StrandedReport;
-use qsfs_proto::api::{Verdict, Volume};
+use qsfs_proto::api::{Backend, Verdict, Volume};
 use qsfs_proto::clock::format_utc;
 use qsfs_proto::status::{Finding, FindingKind, SharedMountStatus, StatusVerdict};
 use qsfs_proto::units;
@@ -68,6 +68,14 @@ pub(super) fn find_in_forks<K: Kv>(state: &State<K>) -> Result<Vec<Finding>, KvE
                 "a volume that this cluster does not have has files".to_owned(),
             ),
         };
+        let restarted_s = state.restarted_at_s()?;
+        let other_way = match state
+            .volume(fork.volume)?
+            .is_some_and(|volume| volume.epoch.0 == restarted_s)
+        {
+            true => ", and so does a mount on the former writer, because nobody has written since",
+            false => "",
+        };
         let holding = state
             .backends()?
             .into_iter()
@@ -77,8 +85,8 @@ pub(super) fn find_in_forks<K: Kv>(state: &State<K>) -> Result<Vec<Finding>, KvE
             .collect();
         let text = format!(
             "{what} that the losing side of a takeover has pushed after {} (state journal-{journal}). They are on the \
-             disks at {}, and are not repaired. `qsfs cache export --kit KIT --to DIR` gets them back. Older files free \
-             no space until `qsfs cache discard --volume {name}`",
+             disks at {}, and are not repaired. `qsfs cache export --kit KIT --to DIR` gets them back{other_way}. \
+             Older files free no space until `qsfs cache discard --volume {name}`",
             format_utc(fork.copy_ms),
             Vec::from_iter(locations).join(" and ")
         );
@@ -107,4 +115,22 @@ pub(super) fn find_in_forks<K: Kv>(state: &State<K>) -> Result<Vec<Finding>, KvE
         ));
     }
     Ok(found)
+}
+
+/// Adds to the findings about silent disks, which otherwise look as if they could be wiped.
+pub(super) fn warn_of_unsearched(unsearched: &[Backend], found: &mut [Finding]) {
+    for finding in found {
+        let is_about = |Backend {
+                            id, location, node, ..
+                        }: &Backend| {
+            (finding.is(FindingKind::LocationDown) && finding.subject == location.as_str())
+                || (finding.is(FindingKind::NodeDown)
+                    && finding.subject == format!("{location}/{node}"))
+                || (finding.is(FindingKind::BackendDown) && finding.subject == id.to_string())
+        };
+        if unsearched.iter().any(is_about) {
+            finding.text += ". Do not wipe such a disk before it has been back: it may have the only copy of files \
+                             that the last takeover has left behind";
+        }
+    }
 }
