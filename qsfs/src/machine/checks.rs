@@ -5,6 +5,7 @@ use crate::doctor::CLOCK_DIFFERENCE_MAX_MS;
 use crate::units;
 use anyhow::{Context as _, bail, ensure};
 use qsfs_admin::address::DaemonAddresses;
+use qsfs_fuse_client::fuse::MountedVolume;
 use qsfs_proto::internal::{JoinPreview, preview};
 use qsfs_proto::token::JoinToken;
 use std::time::{Duration, SystemTime};
@@ -31,7 +32,7 @@ pub(super) fn mount_point(machine: &Machine) -> anyhow::Result<()> {
     let Some(dir) = machine
         .mount
         .as_ref()
-        .filter(|dir| !crate::mount::is_mounted(dir))
+        .filter(|dir| MountedVolume::find(dir).is_none())
     else {
         return Ok(());
     };
