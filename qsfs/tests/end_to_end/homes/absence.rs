@@ -347,6 +347,8 @@ fn a_state_that_is_set_aside_disturbs_neither_sync_nor_a_rollback() {
         return;
     };
     fill(&household, 1, 1);
+    // A policy cannot count on backends that are lost.
+    household.run(Ams, "metad settings --lost-after 1h").ok();
     fall_behind(&mut household, 2);
     lose_main_home(&mut household);
     let mount = household.machine(Par).mount();

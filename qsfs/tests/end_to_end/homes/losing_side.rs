@@ -45,7 +45,10 @@ impl Household {
     /// Cuts the link, and lets the second home take over. The main home goes on writing.
     pub(super) fn split(&self) {
         self.network.unplug(Par);
-        self.run(Par, "takeover --data @/data --apply").ok();
+        println!(
+            "{}",
+            self.run(Par, "takeover --data @/data --apply").ok().stdout
+        );
     }
 
     pub(super) fn push_at(&self, home: LabHost) {
@@ -87,6 +90,7 @@ impl Household {
             let target = winner.dir().join("rescued");
             drop(fs::remove_dir_all(&target));
             let output = self.run(Par, "cache export --kit ~/photos.kit --to @/rescued");
+            println!("{}{}", output.stdout, output.stderr);
             holds(output.code == 0, &output.stderr)?;
             exported.extend(
                 epochs_in(&target)
@@ -279,6 +283,13 @@ fn disks_that_return_without_their_system_report_the_files_of_every_volume() {
     par.wait_until_mounted();
     par.run("takeover --data @/data --apply").ok();
     par.wait_to_read("old", "old");
+    par.qsfs
+        .wait_status("a warning about the absent disks", |status| {
+            status
+                .findings
+                .iter()
+                .any(|finding| finding.text.contains("Do not wipe"))
+        });
     let token = par
         .run("--local-admin=@/data/metad token create --role metad --ttl 1d")
         .ok()
@@ -302,4 +313,58 @@ fn disks_that_return_without_their_system_report_the_files_of_every_volume() {
             .ok();
     }
     wait_until_healthy(&par);
+}
+
+/// The export had put the new journals on the checkpoint of the common state, and had found no difference.
+#[test]
+fn the_export_follows_a_rollback_of_the_losing_side_and_names_its_snapshots() {
+    let Some(site) = Site::new() else { return };
+    let [mut ams, mut par] = two_homes(&site);
+    for number in 0..BEYOND_CHECKPOINT {
+        ALBUM.add(&ams.mount(), number);
+        wait_for_success("a push", || ams.run("sync @-mount"));
+    }
+    wait_until_healthy(&ams);
+    par.shut_down();
+    ams.run("volume rollback photos 1 --takeover --apply").ok();
+    ams.power_off();
+    ams.power_on();
+    wait_for("the writer", || holds(ams.is_writable(), "it cannot write"));
+    fs::write(ams.mount().join("later"), "later").unwrap();
+    ams.run("snapshot create photos precious").ok();
+    wait_for_success("a push", || ams.run("sync @-mount --allow-degraded"));
+    ams.power_off();
+    par.power_on();
+    par.wait_until_mounted();
+    par.run("takeover --data @/data --apply").ok();
+    ams.power_on();
+    par.qsfs.wait_status("stranded data", is_on_backends);
+    let output = par.run("cache export --kit ~/photos.kit --to @/rescued");
+    assert_has(&output.stderr, &["the snapshot precious is not exported"]);
+    assert_eq!(output.code, 3);
+    let rescued = epochs_in(&par.dir().join("rescued")).remove(0);
+    assert_eq!(fs::read(rescued.join("later")).unwrap(), b"later");
+}
+
+/// These small disks count as short of space, so the main home deletes although the second one is silent.
+#[test]
+fn shards_that_the_losing_side_has_deleted_are_rebuilt_without_a_scrub() {
+    let Some(household) = household() else { return };
+    household
+        .run(Ams, "metad settings --scrub-interval 30d --lost-after 1h")
+        .ok();
+    ALBUM.add(&household.mount(), 1);
+    household.push();
+    wait_for("a safe volume", || household.healed());
+    household.split();
+    Album::remove(&household.mount(), 1);
+    household.push();
+    std::thread::sleep(BEYOND_TIMERS);
+    household.restore_line(Par);
+    wait_for("one cluster", || household.is_one_cluster());
+    wait_for("the repairs", || household.healed());
+    assert!(household.status_at(Par).unwrap().rot.repaired > 0);
+    household
+        .run(Par, "fsck photos --kit ~/photos.kit --read-data")
+        .ok();
 }

@@ -232,6 +232,15 @@ fn a_server_takes_the_volume_from_a_silent_laptop_only_at_a_takeover() {
 fn a_home_reads_on_until_its_owner_discards_a_lost_tail() {
     let Some(site) = site() else { return };
     let [mut ams, mut par] = homes(&site, "");
+    // The writer may not know the new policy yet, and keep its tail at home.
+    wait_for("a tail at the second home", || {
+        pass_note(&ams, &par, &qsfs_proto::clock::now_ms().to_string());
+        let found = shell(
+            &par.dir(),
+            "find a b -path '*/tails/*' -type f ! -name elsewhere",
+        );
+        holds(!found.is_empty(), "there is none")
+    });
     pass_note(&ams, &par, "only in the tail");
     ams.power_off();
     par.shut_down();

@@ -202,3 +202,22 @@ fn what_only_the_former_main_home_had_is_kept_as_stranded_data() {
         assert_eq!(fs::read_to_string(rescued.join(name)).unwrap(), content);
     }
 }
+
+#[test]
+fn a_home_with_an_outdated_kit_is_told_so_and_gets_no_lead() {
+    let Some(site) = Site::new() else { return };
+    let [mut ams, par] = two_homes(&site);
+    wait_until_healthy(&ams);
+    ams.run("key rotate photos --new-kit ~/new.kit --apply")
+        .ok();
+    assert_has(
+        &par.run("takeover --data @/data --apply").stderr,
+        &["lacks the present key"],
+    );
+    append(&ams, "still the writer");
+    ams.power_off();
+    assert_has(
+        &par.run("takeover --data @/data").ok().stdout,
+        &["lacks the present key"],
+    );
+}
