@@ -243,11 +243,18 @@ pub(super) fn note_committed<K: Kv>(
             .chain([record])
             .filter(|one| one.plain_bytes == record.plain_bytes);
         match same.find(|one| fork.has_epoch(one)) {
-            Some(journal) => fork.settled = fork.settled.max(age(journal)),
+            Some(journal) => {
+                fork.settled = fork.settled.max(age(journal));
+                fork.is_discarded = false;
+            }
+            None if fork.successors.contains(&record.datafile) => continue,
             None if fork.successors.len() < SUCCESSORS_MAX => fork.successors.push(record.datafile),
             None => continue,
         }
         state.put_row(fork.key(), &fork);
+        if fork.successors == [record.datafile] {
+            remove_settled(state, state.log_time_ms()?)?;
+        }
     }
     Ok(())
 }
@@ -270,15 +277,6 @@ pub(super) fn settle<K: Kv>(
     fork.settled = fork.settled.max(fork.newest);
     fork.is_discarded = discard;
     state.put_row(fork.key(), &fork);
-    // Without a newer epoch, the former writer would commit its history again, although the shards are deleted.
-    if discard
-        && let Some(mut volume) = state.volume(volume)?
-        && volume.epoch.0 == state.restarted_at_s()?
-    {
-        volume.epoch = volume.epoch.next();
-        volume.lease = None;
-        state.put_volume(&volume);
-    }
     remove_settled(state, now_ms)?;
     Ok(Applied::Done)
 }
@@ -287,8 +285,10 @@ pub(super) fn settle<K: Kv>(
 fn remove_settled<K: Kv>(state: &mut State<K>, now_ms: u64) -> Result<(), KvError> {
     state.changed_keys().tombstones = true;
     if state.unsearched_backends()?.is_empty() {
-        for fork in state.forks()?.iter().filter(|fork| !fork.is_stranded()) {
-            remove_stripes(state, fork, now_ms)?;
+        for fork in state.forks()? {
+            if !state.keeps_stripes_of(&fork)? {
+                remove_stripes(state, &fork, now_ms)?;
+            }
         }
     }
     Ok(())
@@ -429,6 +429,13 @@ impl<K: Kv> State<K> {
             && BTreeSet::from_iter(theirs.map(|(_, shard)| shard)).len() < record.geometry.data())
     }
 
+    /// Until another history has a journal, the former writer commits its own again at its next mount, even after a
+    /// discard. It may have evicted the data, so the stripes must still be there.
+    fn keeps_stripes_of(&self, fork: &Fork) -> Result<bool, KvError> {
+        let may_return = fork.newest.1 != DatafileId(0) && fork.successors.is_empty();
+        Ok(fork.is_stranded() || (may_return && self.kept_volume(fork.volume)?.is_some()))
+    }
+
     fn stranded_stripes(
         &self,
         volume: VolumeId,
@@ -446,12 +453,13 @@ impl<K: Kv> State<K> {
     ) -> Result<Vec<EncodingRecord>, KvError> {
         let mut stripes = self.stranded_stripes(volume, datafile)?;
         if !stripes.is_empty() && self.unsearched_backends()?.is_empty() {
-            let forks = self.forks_of(volume)?;
-            stripes.retain(|stripe| {
-                forks
-                    .iter()
-                    .any(|fork| fork.is_stranded() && stripe.epoch < fork.epoch)
-            });
+            let mut until = Epoch(0);
+            for fork in self.forks_of(volume)? {
+                if self.keeps_stripes_of(&fork)? {
+                    until = fork.epoch;
+                }
+            }
+            stripes.retain(|stripe| stripe.epoch < until);
         }
         Ok(stripes)
     }

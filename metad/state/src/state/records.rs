@@ -122,10 +122,12 @@ pub(super) fn commit<K: Kv>(
             }
             None => {
                 state.add(record)?;
-                super::forks::note_committed(state, record)?;
                 entry.added.push((record.datafile, record.plain_bytes));
             }
         }
+    }
+    for record in records {
+        super::forks::note_committed(state, record)?;
     }
     push_log::append(state, id, entry)?;
     state.forget_tail_before(id, epoch)?;

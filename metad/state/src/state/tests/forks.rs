@@ -117,12 +117,19 @@ fn a_returning_home_deletes_nothing_until_it_is_searched_and_its_work_is_discard
     assert_eq!(deletions(&cluster), 0);
 
     settle(&mut cluster, 12, true).unwrap();
-    let epoch = cluster.state().existing_volume(VOLUME).unwrap().epoch;
     assert_eq!(
-        epoch,
-        TAKEOVER.next(),
-        "the former writer must not continue"
+        deletions(&cluster),
+        0,
+        "the former writer may still continue"
     );
+    let epoch = cluster.acquire(2, true).unwrap();
+    let journal = EncodingRecord {
+        epoch,
+        ..whole(500, Stream::Meta)
+    };
+    cluster
+        .mutate(commit(epoch, vec![journal], head(500, 10)))
+        .unwrap();
     assert_eq!(
         (stranded(&cluster), keeping(&cluster), deletions(&cluster)),
         (vec![], vec![], 1)
@@ -226,4 +233,28 @@ fn the_winner_keeps_what_an_absent_home_cannot_read_alone() {
     assert!(!state.may_complete_fork(&data).unwrap());
     data.places.pop_first();
     assert!(state.may_complete_fork(&data).unwrap());
+}
+
+/// The discard deleted the shards, and the next mount of the former writer brought their files back unreadable.
+#[test]
+fn a_discarded_history_stays_whole_for_as_long_as_its_writer_can_commit_it() {
+    let mut cluster = taken_over();
+    let pushed = [whole(11, Stream::Data), whole(12, Stream::Meta)];
+    for backend in [1, 2] {
+        search(&mut cluster, backend, &pushed);
+    }
+    settle(&mut cluster, 12, true).unwrap();
+    assert_eq!(
+        cluster
+            .state()
+            .kept_stranded_stripes(VOLUME, DatafileId(11))
+            .unwrap()
+            .len(),
+        1
+    );
+    let epoch = cluster.acquire(1, true).unwrap();
+    cluster
+        .mutate(commit(epoch, pushed.to_vec(), head(12, 10)))
+        .unwrap();
+    assert_eq!((stranded(&cluster), deletions(&cluster)), (vec![], 0));
 }
