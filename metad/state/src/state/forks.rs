@@ -139,11 +139,9 @@ pub(super) fn begin<K: Kv>(state: &mut State<K>, volumes: &[Volume]) -> Result<(
     };
     for volume in volumes {
         let forks = state.forks_of(volume.id)?;
-        if forks.len() >= FORKS_MAX
-            && let Some(oldest) = forks.iter().find(|fork| !fork.is_stranded())
-        {
-            remove_stripes(state, oldest, search.copy_ms)?;
-            state.delete(oldest.key());
+        if forks.len() >= FORKS_MAX && !state.keeps_stripes_of(volume.id)? {
+            remove_stripes(state, volume.id, search.copy_ms)?;
+            state.delete(forks[0].key());
         }
         let fork = Fork {
             former_epoch: volume.epoch,
@@ -286,30 +284,29 @@ fn remove_settled<K: Kv>(state: &mut State<K>, now_ms: u64) -> Result<(), KvErro
     state.changed_keys().tombstones = true;
     if state.unsearched_backends()?.is_empty() {
         for fork in state.forks()? {
-            if !state.keeps_stripes_of(&fork)? {
-                remove_stripes(state, &fork, now_ms)?;
+            if !state.keeps_stripes_of(fork.volume)? {
+                remove_stripes(state, fork.volume, now_ms)?;
             }
         }
     }
     Ok(())
 }
 
-fn remove_stripes<K: Kv>(state: &mut State<K>, fork: &Fork, now_ms: u64) -> Result<(), KvError> {
+fn remove_stripes<K: Kv>(
+    state: &mut State<K>,
+    volume: VolumeId,
+    now_ms: u64,
+) -> Result<(), KvError> {
     // Whoever may write a volume may discard, so retention must cover these stripes too.
     let grace_ms = state
         .settings()?
         .tombstone_grace_ms
-        .max(state.retain_ms(fork.volume)?);
+        .max(state.retain_ms(volume)?);
     let mut backends = state.backends()?;
     backends.retain(|backend| backend.intent != Intent::Retire);
-    let stripes: Vec<EncodingRecord> = state.rows(&stripes_key(fork.volume).done())?;
-    let forks = state.forks_of(fork.volume)?;
-    let keeps_older = forks.iter().any(Fork::is_stranded);
-    let is_older = |stripe: &EncodingRecord| !forks.iter().any(|fork| fork.is_losing(age(stripe)));
-    for stripe in stripes
-        .iter()
-        .filter(|stripe| fork.is_losing(age(stripe)) || (is_older(stripe) && !keeps_older))
-    {
+    let stripes: Vec<EncodingRecord> = state.rows(&stripes_key(volume).done())?;
+    let forks = state.forks_of(volume)?;
+    for stripe in &stripes {
         state.delete(stripe_key(stripe));
         let is_known = state
             .known_stripes(stripe.volume, stripe.datafile)?
@@ -318,7 +315,10 @@ fn remove_stripes<K: Kv>(state: &mut State<K>, fork: &Fork, now_ms: u64) -> Resu
         let places: Vec<_> = stored_places(stripe)
             .filter(|(id, _)| backends.iter().any(|backend| backend.id == *id))
             .collect();
-        if fork.is_discarded && fork.has_epoch(stripe) && !is_known && !places.is_empty() {
+        let is_discarded = forks
+            .iter()
+            .any(|fork| fork.is_discarded && fork.has_epoch(stripe));
+        if is_discarded && !is_known && !places.is_empty() {
             tombstones::add_tombstone(state, stripe, places, now_ms.saturating_add(grace_ms))?;
         }
     }
@@ -429,11 +429,17 @@ impl<K: Kv> State<K> {
             && BTreeSet::from_iter(theirs.map(|(_, shard)| shard)).len() < record.geometry.data())
     }
 
-    /// Until another history has a journal, the former writer commits its own again at its next mount, even after a
-    /// discard. It may have evicted the data, so the stripes must still be there.
-    fn keeps_stripes_of(&self, fork: &Fork) -> Result<bool, KvError> {
-        let may_return = fork.newest.1 != DatafileId(0) && fork.successors.is_empty();
-        Ok(fork.is_stranded() || (may_return && self.kept_volume(fork.volume)?.is_some()))
+    /// The stripes of all its forks stay together, because a later losing side may have continued an earlier one.
+    fn keeps_stripes_of(&self, volume: VolumeId) -> Result<bool, KvError> {
+        // Until another history has a journal, the former writer commits its own again at its next mount, even after a
+        // discard. It may have evicted the data, so the stripes must still be there.
+        let exists = self.kept_volume(volume)?.is_some();
+        let may_return =
+            |fork: &Fork| exists && fork.newest.1 != DatafileId(0) && fork.successors.is_empty();
+        Ok(self
+            .forks_of(volume)?
+            .iter()
+            .any(|fork| fork.is_stranded() || may_return(fork)))
     }
 
     fn stranded_stripes(
@@ -451,17 +457,10 @@ impl<K: Kv> State<K> {
         volume: VolumeId,
         datafile: DatafileId,
     ) -> Result<Vec<EncodingRecord>, KvError> {
-        let mut stripes = self.stranded_stripes(volume, datafile)?;
-        if !stripes.is_empty() && self.unsearched_backends()?.is_empty() {
-            let mut until = Epoch(0);
-            for fork in self.forks_of(volume)? {
-                if self.keeps_stripes_of(&fork)? {
-                    until = fork.epoch;
-                }
-            }
-            stripes.retain(|stripe| stripe.epoch < until);
+        match self.keeps_stripes_of(volume)? || !self.unsearched_backends()?.is_empty() {
+            true => self.stranded_stripes(volume, datafile),
+            false => Ok(Vec::new()),
         }
-        Ok(stripes)
     }
 
     /// The record of a datafile, and those of its tombstones.

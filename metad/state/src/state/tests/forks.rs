@@ -258,3 +258,33 @@ fn a_discarded_history_stays_whole_for_as_long_as_its_writer_can_commit_it() {
         .unwrap();
     assert_eq!((stranded(&cluster), deletions(&cluster)), (vec![], 0));
 }
+
+/// The second losing side has continued the first, so its journal 14 is of no use without the journal 12.
+#[test]
+fn a_discard_deletes_nothing_while_another_history_of_the_volume_is_stranded() {
+    let mut cluster = taken_over();
+    let mut state = State::new(&cluster.kv);
+    let survivor = state.members().unwrap().remove(0);
+    state.take_over(TAKEOVER.0 + 5_000, 0, survivor).unwrap();
+    let (batch, _) = state.into_changes();
+    cluster.kv.commit(batch);
+    let journal = |id, epoch| EncodingRecord {
+        epoch,
+        ..whole(id, Stream::Meta)
+    };
+    for backend in 1..=4 {
+        search(
+            &mut cluster,
+            backend,
+            &[journal(12, Epoch(1)), journal(14, TAKEOVER.next())],
+        );
+    }
+    let epoch = cluster.acquire(2, true).unwrap();
+    cluster
+        .mutate(commit(epoch, vec![journal(500, epoch)], head(500, 10)))
+        .unwrap();
+    settle(&mut cluster, 12, true).unwrap();
+    assert_eq!((stranded(&cluster), deletions(&cluster)), (vec![14], 0));
+    settle(&mut cluster, 14, true).unwrap();
+    assert_eq!(deletions(&cluster), 2);
+}
