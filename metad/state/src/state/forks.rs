@@ -9,16 +9,16 @@
 //! Stranded stripes get no tombstones before a discard, because their writer may still commit them to a volume that
 //! nobody else has continued. The label of the cluster carries the forks, and a restore repeats the search.
 
-use super::kv::{Kv, KvError, RowKey, prefix_end};
-use super::row::{Key, PAGE_ROWS, Table, decode};
+mod listing;
+
+use super::kv::{Kv, KvError, RowKey};
+use super::row::{Key, Table};
 use super::settings::single;
 use super::tombstones::{self, Tombstone};
 use super::{ApplyCommandError, State};
 use qsfs_types::api::{Applied, Backend, Head, Intent, MetadError, Verdict, Volume};
-use qsfs_types::internal::{VolumeFork, VolumeForks};
 use qsfs_zstor::id::{BackendId, DatafileId, Epoch, Stream, VolumeId};
 use qsfs_zstor::record::{EncodingRecord, ShardState};
-use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
@@ -325,21 +325,6 @@ fn remove_stripes<K: Kv>(
     Ok(())
 }
 
-/// Returns the record of a tombstone, with the backends that still have its shards.
-fn kept_record(tombstone: &Tombstone) -> EncodingRecord {
-    let mut record = tombstone.record.clone();
-    for (backend, index) in tombstone.kept_copies() {
-        let shard = &mut record.shards[index as usize];
-        if !tombstone
-            .kept_copies()
-            .any(|kept| kept == (shard.backend, index))
-        {
-            shard.backend = backend;
-        }
-    }
-    record
-}
-
 impl<K: Kv> State<K> {
     pub(super) fn has_forks(&self) -> Result<bool, KvError> {
         self.has(&search_key())
@@ -461,106 +446,5 @@ impl<K: Kv> State<K> {
             true => self.stranded_stripes(volume, datafile),
             false => Ok(Vec::new()),
         }
-    }
-
-    /// The record of a datafile, and those of its tombstones.
-    #[doc(hidden)]
-    pub fn known_stripes(
-        &self,
-        volume: VolumeId,
-        datafile: DatafileId,
-    ) -> Result<Vec<EncodingRecord>, KvError> {
-        let mut stripes = Vec::from_iter(self.record(volume, datafile)?);
-        stripes.extend(
-            self.tombstones_of_datafile(volume, datafile)?
-                .iter()
-                .map(kept_record),
-        );
-        Ok(stripes)
-    }
-
-    /// The known and the stranded stripes of these datafiles.
-    #[doc(hidden)]
-    pub fn stored_stripes(
-        &self,
-        volume: VolumeId,
-        datafiles: &[DatafileId],
-    ) -> Result<Vec<EncodingRecord>, KvError> {
-        let mut stripes = Vec::new();
-        for datafile in datafiles {
-            stripes.extend(self.known_stripes(volume, *datafile)?);
-            stripes.extend(self.stranded_stripes(volume, *datafile)?);
-        }
-        Ok(stripes)
-    }
-
-    /// Returns the meta datafiles with these ids from a table whose keys begin with the volume and the datafile.
-    fn journals_in<T: DeserializeOwned>(
-        &self,
-        (table, volume): (Table, VolumeId),
-        (first, last): (DatafileId, DatafileId),
-        record_of: fn(T) -> EncodingRecord,
-    ) -> Result<BTreeSet<JournalAge>, KvError> {
-        let key = |id: DatafileId| Key::of(table).bytes(volume.as_bytes()).number(id.0).done();
-        let mut from = key(first);
-        let mut journals = BTreeSet::new();
-        loop {
-            let page = self.range(&from, &prefix_end(&key(last)), PAGE_ROWS)?;
-            for (key, value) in &page {
-                let record = record_of(decode(key, value)?);
-                journals.extend((record.stream == Stream::Meta).then(|| age(&record)));
-            }
-            match page.last() {
-                Some((last, _)) if page.len() == PAGE_ROWS => from = super::kv::after(last),
-                _ => return Ok(journals),
-            }
-        }
-    }
-
-    /// What a client needs to read the stranded histories of a volume.
-    #[doc(hidden)]
-    pub fn volume_forks(&self, volume: VolumeId) -> Result<VolumeForks, KvError> {
-        let mut forks = Vec::new();
-        for fork in self.forks_of(volume)? {
-            let mut common = BTreeSet::new();
-            let mut stranded = BTreeSet::new();
-            if fork.is_stranded() {
-                // A later writer of the losing side may continue a retained state to which it has rolled back.
-                let oldest = self
-                    .retained_states(volume, 0, 1)?
-                    .pop()
-                    .filter(|_| fork.newest.0 > fork.former_epoch);
-                let first = oldest
-                    .map_or(fork.head, |state| state.head)
-                    .recover_from
-                    .min(fork.head.recover_from);
-                let chain = (first, fork.head.datafile);
-                common = self.journals_in((Table::Record, volume), chain, |record| record)?;
-                common.extend(self.journals_in(
-                    (Table::Tombstone, volume),
-                    (DatafileId(0), chain.1),
-                    |row: Tombstone| row.record,
-                )?);
-                let all = (DatafileId(0), DatafileId(u64::MAX));
-                stranded =
-                    self.journals_in((Table::StrandedStripe, volume), all, |record| record)?;
-                stranded.retain(|journal| fork.is_losing(*journal));
-                stranded.insert(fork.newest);
-            }
-            forks.push(VolumeFork {
-                epoch: fork.epoch,
-                former_epoch: fork.former_epoch,
-                head: fork.head.datafile,
-                common: common.into_iter().map(|(_, id)| id).collect(),
-                stranded: stranded.into_iter().map(|(_, id)| id).collect(),
-                is_continued: self.volume(volume)?.is_some()
-                    && self.retention(volume)?.rollback_epoch < fork.epoch,
-                successors: fork.successors,
-            });
-        }
-        Ok(VolumeForks {
-            forks,
-            unsearched: self.unsearched_backends()?.len() as u64,
-        })
     }
 }
