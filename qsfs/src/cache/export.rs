@@ -225,7 +225,7 @@ async fn with_pushed(
             pushed.changed.retain(|file| {
                 let same_path = later.binary_search_by(|other| other.path.cmp(&file.path));
                 same_path.map_or(true, |at| {
-                    later[at].attributes.ctime == file.attributes.ctime
+                    later[at].attributes.ctime <= file.attributes.ctime
                 })
             });
         }
