@@ -153,9 +153,9 @@ async fn run_with_kit(
     }
     match arguments.json {
         true => print_json("unpushed", &found.iter().map(as_json).collect::<Vec<_>>())?,
-        false if found.is_empty() => {
-            print("nothing to export: the backends have no stranded data of this volume\n")?
-        }
+        false if found.is_empty() => print(
+            "nothing to export: no stranded data of this volume was found on the backends so far\n",
+        )?,
         false => show(
             &found,
             "",
@@ -183,7 +183,7 @@ async fn load_pushed(
     Ok(found)
 }
 
-/// It gets the names of the files in the clear.
+/// Only this user may enter the directory, because it gets decrypted journals.
 fn private_scratch() -> anyhow::Result<TempDir> {
     let made = tempfile::Builder::new()
         .permissions(Permissions::from_mode(0o700))

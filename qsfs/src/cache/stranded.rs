@@ -68,7 +68,7 @@ pub(super) async fn discard(
     }
 }
 
-/// A finding names a volume that only the losing side had by its id.
+/// `name` may be an id, because a volume that only the losing side had has no name here.
 async fn delete_pushed(
     connection: &ClusterConnection,
     name: &VolumeName,
