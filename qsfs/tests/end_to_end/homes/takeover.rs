@@ -135,11 +135,12 @@ fn a_former_main_home_that_had_pushed_everything_follows_and_reports_what_it_alo
     append(&ams, "at ams");
     ams.shut_down();
     par.power_on();
-    par.wait_to_read("ledger", "common\n");
+    par.wait_until_mounted();
     assert_has(
         &par.run("takeover --data @/data --apply").ok().stdout,
         &["Later changes are missing"],
     );
+    par.wait_to_read("ledger", "common\n");
     // The new writer has changed nothing when the former one returns.
     ams.power_on();
     ams.wait_to_read("ledger", "common\n");
@@ -167,7 +168,7 @@ fn what_only_the_former_main_home_had_is_kept_as_stranded_data() {
     append(&ams, "at ams");
     ams.power_off();
     par.power_on();
-    par.wait_to_read("ledger", "common\n");
+    par.wait_until_mounted();
     par.run("takeover --data @/data --apply").ok();
     append(&par, "at par");
     par.run("sync @-mount --allow-degraded").ok();
