@@ -36,6 +36,17 @@ fn skips_operations(checkpoint: &MetaSpan, next: &MetaSpan) -> bool {
         && !follows_closely(checkpoint.id, next.id)
 }
 
+/// Whether stranded journals follow the last one that was `read`, and a state directory has them all. The writer of the
+/// losing side is often shut out in the middle of a push.
+fn is_rest_local(stranded: &[DatafileId], read: Option<DatafileId>, local: &[DatafileId]) -> bool {
+    let mut rest = stranded
+        .iter()
+        .rev()
+        .take_while(|id| Some(**id) != read)
+        .peekable();
+    rest.peek().is_some() && rest.all(|id| local.contains(id))
+}
+
 /// The access to the forks of one volume, which need not be known to the winning side.
 pub struct ForkReader {
     client: MetadClient,
@@ -98,8 +109,13 @@ impl ForkReader {
     }
 
     /// Finds the files of a stranded history that differ from the common state. `scratch` must be an empty private
-    /// directory, and must exist for as long as the result is used. Blocks.
-    pub async fn load(&self, fork: &VolumeFork, scratch: &Path) -> Result<Unpushed, DiskError> {
+    /// directory, and must exist for as long as the result is used. `local` is exported beside it. Blocks.
+    pub async fn load(
+        &self,
+        fork: &VolumeFork,
+        local: &[&Unpushed],
+        scratch: &Path,
+    ) -> Result<Unpushed, DiskError> {
         let mut stripes = self
             .meta_stripes(&[&fork.common[..], &fork.stranded].concat())
             .await?;
@@ -120,6 +136,17 @@ impl ForkReader {
                 .all(|span| Some(&span.id) != fork.stranded.last())
         {
             damage.push("the disks with its newest journal have not returned".to_owned());
+        }
+        if local.iter().any(|local| {
+            local.kept.epoch == epoch
+                && !local.lacks_earlier_changes()
+                && is_rest_local(
+                    &fork.stranded,
+                    spans.last().map(|span| span.id),
+                    &local.journals,
+                )
+        }) {
+            damage.clear();
         }
         if let [checkpoint, next, ..] = spans[..]
             && skips_operations(&checkpoint, &next)
@@ -193,5 +220,22 @@ impl ForkReader {
             damage,
             losing.filesystem,
         ))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_interrupted_push_is_no_loss_if_the_state_directory_has_all_unread_journals() {
+        let [first, second, third] = [1, 2, 3].map(DatafileId);
+        let is_local =
+            |read, local: &[DatafileId]| is_rest_local(&[first, second, third], read, local);
+        assert!(is_local(Some(second), &[third]));
+        assert!(is_local(None, &[first, second, third]));
+        assert!(!is_local(Some(first), &[third]));
+        assert!(!is_local(Some(second), &[]));
+        assert!(!is_local(Some(third), &[third]));
     }
 }

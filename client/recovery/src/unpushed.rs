@@ -32,7 +32,7 @@ use qsfs_volume::recover::replay::{MetaDatafile, checkpoint_in, load_checkpoint,
 use qsfs_volume::store::append::KIND_RECORD;
 use qsfs_volume::store::layout::{DatafileName, Stage, StateDir};
 use qsfs_volume::store::open::names_in;
-use qsfs_zstor::id::Stream;
+use qsfs_zstor::id::{DatafileId, Stream};
 use source::ContentSource;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -59,6 +59,8 @@ pub struct Unpushed {
     /// Journals that could not be read completely. Their changes are missing.
     pub damage: Vec<String>,
     lacks_earlier_changes: bool,
+    /// The local journals whose changes are listed.
+    pub(crate) journals: Vec<DatafileId>,
     filesystem: Arc<FileSystem>,
     /// `None` if the changes come from the backends.
     source: Option<Arc<ContentSource>>,
@@ -121,6 +123,7 @@ impl Unpushed {
                 Caller::current(),
             )?),
             lacks_earlier_changes,
+            journals: unpushed.iter().map(|meta| meta.id).collect(),
             source: Some(source),
         })
     }
@@ -137,6 +140,7 @@ impl Unpushed {
             damage,
             filesystem,
             lacks_earlier_changes: false,
+            journals: Vec::new(),
             source: None,
         }
     }

@@ -146,7 +146,7 @@ async fn run_with_kit(
         qsfs_admin::stranded::connect_with(&kit, cluster)?.context(),
         &kit,
     )?;
-    let mut found = load_pushed(&reader, &forks::stranded(&reader).await?).await?;
+    let mut found = load_pushed(&reader, &forks::stranded(&reader).await?, &[]).await?;
     if let Some(target) = &arguments.to {
         let target = create_target(target)?;
         found.iter_mut().for_each(|found| found.write_to(&target));
@@ -169,12 +169,14 @@ async fn run_with_kit(
 async fn load_pushed(
     reader: &ForkReader,
     forks: &[VolumeFork],
+    local: &[EpochExport],
 ) -> anyhow::Result<Vec<EpochExport>> {
+    let local = Vec::from_iter(local.iter().map(|local| &local.unpushed));
     let mut found = Vec::new();
     for fork in forks {
         let scratch = private_scratch()?;
         found.push(EpochExport {
-            unpushed: reader.load(fork, scratch.path()).await?,
+            unpushed: reader.load(fork, &local, scratch.path()).await?,
             journal: fork.stranded.last().copied(),
             exported: None,
             _scratch: scratch,
@@ -204,7 +206,7 @@ async fn with_pushed(
         anyhow::Ok((forks::stranded(&reader).await?, reader))
     };
     let mut found = match asked.await {
-        Ok((forks, reader)) => load_pushed(&reader, &forks).await?,
+        Ok((forks, reader)) => load_pushed(&reader, &forks, &local).await?,
         Err(error) => {
             warn(&format!(
                 "stranded data on the backends is left out: {}",
