@@ -1,7 +1,8 @@
 //! Finds out whether nodes of two starts of the cluster both have a leader.
 //!
-//! A client may reach two clusters that cannot reach each other. It follows the later start, and names a node of the
-//! earlier one in its reports. A client that has seen only one start asks nobody.
+//! A client may reach two clusters that cannot reach each other. It names a node of the earlier one in its reports.
+//! It searches soon when it has seen two starts, and otherwise every few minutes: a client whose leader keeps
+//! answering would never contact the winner.
 
 use super::MetadClient;
 use super::connection::NodeConnection;
@@ -17,7 +18,9 @@ use tokio::time::{Instant, timeout};
 const GREETING_DEADLINE: Duration = Duration::from_secs(1);
 /// Least time between two searches.
 const SEARCH_PAUSE: Duration = Duration::from_secs(3);
-/// The searches end when so many in a row have found nothing.
+/// Time between two searches without a suspicion. Each costs one connection to every node.
+const ROUTINE_PAUSE: Duration = Duration::from_secs(300);
+/// A suspicion ends when so many searches in a row have found nothing.
 const EMPTY_SEARCHES_MAX: u32 = 3;
 
 /// What a client knows about the nodes of earlier starts.
@@ -39,6 +42,21 @@ impl EarlierNodes {
         {
             self.searches_left = EMPTY_SEARCHES_MAX;
         }
+    }
+
+    /// Whether a search is due. If so, it counts as begun.
+    fn begin_search(&mut self, now: Instant) -> bool {
+        let pause = if self.searches_left > 0 {
+            SEARCH_PAUSE
+        } else {
+            ROUTINE_PAUSE
+        };
+        let is_due = now >= *self.searched.get_or_insert(now) + pause;
+        if is_due {
+            self.searches_left = self.searches_left.saturating_sub(1);
+            self.searched = Some(now);
+        }
+        is_due
     }
 }
 
@@ -113,18 +131,20 @@ impl MetadClient {
     /// Returns what the last search has found, and begins the next one if it is due.
     pub(super) fn watch_other_cluster(&self) -> Option<String> {
         let mut earlier = self.shared.nodes.earlier();
-        if earlier.searches_left > 0
-            && earlier
-                .searched
-                .is_none_or(|at| at.elapsed() >= SEARCH_PAUSE)
+        if earlier.begin_search(Instant::now())
             && let Ok(runtime) = tokio::runtime::Handle::try_current()
         {
-            earlier.searches_left -= 1;
-            earlier.searched = Some(Instant::now());
             let client = self.clone();
             runtime.spawn(async move {
+                let nodes = &client.shared.nodes;
+                let mut unused = nodes.addresses();
+                unused.retain(|address| nodes.connector(address).current().is_none());
                 let found = client.find_other_cluster().await;
-                let mut earlier = client.shared.nodes.earlier();
+                // An open connection would cost an idle client its keep-alives.
+                for address in unused {
+                    nodes.drop_connection(&address);
+                }
+                let mut earlier = nodes.earlier();
                 if found.is_some() {
                     earlier.searches_left = EMPTY_SEARCHES_MAX;
                 }
@@ -132,5 +152,21 @@ impl MetadClient {
             });
         }
         earlier.found.clone()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_client_searches_rarely_unless_it_has_seen_two_starts() {
+        let began = Instant::now();
+        let mut nodes = EarlierNodes::default();
+        let searched_s = Vec::from_iter((0..800).filter(|second| {
+            nodes.note_start(u64::from(*second >= 400));
+            nodes.begin_search(began + Duration::from_secs(*second))
+        }));
+        assert_eq!(searched_s, [300, 400, 403, 406, 706]);
     }
 }
