@@ -275,13 +275,10 @@ impl ClusterLabel {
         Ok(newest.unwrap_or_else(|_| self.clone()))
     }
 
-    /// Like [`Self::newest`], but fails if no agent answers. Only the labels list the backups, so a new label that is
-    /// written without an answer would forget them all.
-    pub(crate) async fn newest_to_replace(&self, backends: &[Backend]) -> Result<Self, LabelError> {
-        self.newest_of(self.read_labels(backends).await?)
-    }
-
-    async fn read_labels(&self, backends: &[Backend]) -> Result<Vec<LabelAnswer>, LabelError> {
+    pub(crate) async fn read_labels(
+        &self,
+        backends: &[Backend],
+    ) -> Result<Vec<LabelAnswer>, LabelError> {
         let clients = self.clients(backends)?;
         let key = self.key();
         let hosted: Vec<_> = backends
@@ -297,7 +294,9 @@ impl ClusterLabel {
         Ok(join_all(hosted.into_iter().map(read)).await)
     }
 
-    fn newest_of(&self, mut answers: Vec<LabelAnswer>) -> Result<Self, LabelError> {
+    /// Fails if no agent has answered. Only the labels list the backups, so a new label that is written without an
+    /// answer would forget them all.
+    pub(crate) fn newest_of(&self, mut answers: Vec<LabelAnswer>) -> Result<Self, LabelError> {
         if answers.iter().all(Result::is_err) {
             answers.pop().transpose()?;
         }

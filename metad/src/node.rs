@@ -370,6 +370,8 @@ async fn serve(
     let backups = BackupWriter {
         machine: core.machine.clone(),
         memory: Arc::clone(&memory),
+        service: Arc::clone(&service),
+        identity: identity.peer().clone(),
         authority_key,
         data: dir.path().to_owned(),
     };

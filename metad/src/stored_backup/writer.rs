@@ -5,6 +5,7 @@ use super::outgoing::{OutgoingBackup, has_base};
 use crate::backup::INTERVAL;
 use crate::label::{ClusterLabel, LabelError, StoredBackup, one_per_agent, other};
 use crate::node::planning::leader_memory::LeaderMemory;
+use crate::node::service::Service;
 use crate::state::State;
 use crate::state::kv::{Kv, KvError};
 use crate::state::row::Table;
@@ -13,6 +14,7 @@ use futures::future::join_all;
 use qsfs_link::Class;
 use qsfs_proto::api::{Backend, Intent, Secret, Verdict};
 use qsfs_proto::clock::millis;
+use qsfs_proto::identity::PeerIdentity;
 use qsfs_proto::internal::PUT_OFF_MAX;
 use qsfs_proto::ticks::next_tick;
 use qsfs_shards::{NewObject, ShardClients};
@@ -78,6 +80,8 @@ impl StoredBackupState {
 pub(crate) struct BackupWriter {
     pub(crate) machine: StateMachine,
     pub(crate) memory: Arc<LeaderMemory>,
+    pub(crate) service: Arc<Service>,
+    pub(crate) identity: PeerIdentity,
     pub(crate) authority_key: Secret,
     pub(crate) data: PathBuf,
 }
@@ -278,7 +282,17 @@ impl BackupWriter {
         let mut label = self
             .machine
             .read(|state| ClusterLabel::new(state, self.authority_key.clone()))?;
-        let former = label.newest_to_replace(backends).await?;
+        let labels = label.read_labels(backends).await?;
+        // A label that is about to be replaced may be the only trace of the fences of a home that lost a takeover.
+        let merging = self
+            .service
+            .merge_labels(&self.identity, labels.iter().flatten().flatten().collect());
+        merging.await.map_err(|error| {
+            other(format!(
+                "the changes of a losing home cannot be merged: {error}"
+            ))
+        })?;
+        let former = label.newest_of(labels)?;
         let clients = label.clients(backends)?.in_class(Class::Background);
         let cluster = self.machine.read(|state| state.cluster())?;
         let clock = cluster.map(|own| qsfs_proto::internal::ClusterClock::of(own.id));

@@ -10,7 +10,7 @@ mod tests;
 use crate::state::State;
 use crate::state::command::Command;
 use crate::state::graces::Grace;
-use crate::state::kv::{Kv, KvError};
+use crate::state::kv::{Kv, KvError, MemoryKv};
 use qsfs_metad_state::internal::{
     Choice, ChoiceDigest, ChoiceMerge, CommonState, LostChange, VolumeChoice, duration_argument,
 };
@@ -28,7 +28,8 @@ const TEXT_BYTES_MAX: usize = 512;
 
 /// What a node that has lost has told, and what the leader knows about it.
 pub(crate) struct LosingNode {
-    pub(crate) id: MetadId,
+    /// It is `None` if only a label tells of that node.
+    pub(crate) id: Option<MetadId>,
     pub(crate) start_s: u64,
     pub(crate) position: (u64, u64),
     pub(crate) choices: Vec<Choice>,
@@ -54,9 +55,10 @@ pub(crate) fn plan<K: Kv>(state: &State<K>, loser: &LosingNode) -> Result<Choice
         steps: Vec::new(),
     };
     // A node that is behind the common state differs from it only by older choices.
-    let is_ahead = common
-        .as_ref()
-        .is_none_or(|common| common.position < loser.position);
+    let is_ahead = loser.id.is_none()
+        || common
+            .as_ref()
+            .is_none_or(|common| common.position < loser.position);
     if is_ahead {
         for choice in &present {
             if comparison.is_common(choice) && !of_loser.contains(&choice.digest()) {
@@ -78,6 +80,52 @@ pub(crate) fn plan<K: Kv>(state: &State<K>, loser: &LosingNode) -> Result<Choice
             digests: of_loser,
         }),
     })
+}
+
+/// Returns the state from which the two sides went apart, if the loser of the last takeover has written this label
+/// afterwards, and none of its nodes has told what it knows. After a restore, the owner wants no later change back.
+pub(crate) fn common_state_of_label<K: Kv>(
+    state: &State<K>,
+    label: &State<MemoryKv>,
+) -> Result<Option<CommonState>, KvError> {
+    let (start_s, written_ms) = (label.restarted_at_s()?, label.log_time_ms()?);
+    let merged = state.lost_changes()?.merged_nodes;
+    let is_new = state
+        .taken_over_at_ms()?
+        .is_some_and(|copy_ms| copy_ms < written_ms)
+        && label
+            .members()?
+            .iter()
+            .all(|node| !merged.contains(&node.id));
+    let last = state
+        .common_states()?
+        .into_iter()
+        .max_by_key(|common| common.start_s);
+    Ok(last.filter(|common| is_new && common.start_s == start_s))
+}
+
+/// Works like [`plan`] for a label, which has neither tokens nor a position in the log. The losing node may still
+/// return with those, and with later changes.
+pub(crate) fn plan_for_label<K: Kv>(
+    state: &State<K>,
+    (mut label, common): (State<MemoryKv>, &CommonState),
+    is_trusted: bool,
+    spared: BTreeSet<String>,
+) -> Result<ChoiceMerge, KvError> {
+    label.use_outlined_retention()?;
+    let mut choices = label.choices()?;
+    choices.extend(state.choices()?.into_iter().filter(|choice| {
+        matches!(choice, Choice::OpenToken { .. }) && common.digests.contains(&choice.digest())
+    }));
+    let loser = LosingNode {
+        id: None,
+        start_s: common.start_s,
+        position: common.position,
+        choices,
+        is_trusted,
+        spared,
+    };
+    plan(state, &loser)
 }
 
 struct ChoiceComparison<'a, K> {

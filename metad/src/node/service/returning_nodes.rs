@@ -1,11 +1,13 @@
 //! The leader's side of the return of a metadata node: it merges the node's choices, and limits what the node becomes.
 
 use super::Service;
+use crate::label::ClusterLabel;
 use crate::node::membership::merge::{self, LosingNode};
 use crate::node::membership::own_admin::node_of;
 use crate::node::membership::readmission::{self, ReadmissionRefusal};
 use crate::node::membership::{copies, members};
 use crate::state::command::{Command, MemberRow};
+use qsfs_metad_state::internal::ChoiceMerge;
 use qsfs_proto::api::{Applied, Intent, Member, MetadError, Role, Secret};
 use qsfs_proto::identity::PeerIdentity;
 use qsfs_proto::server::{CallError, Directory};
@@ -85,7 +87,7 @@ impl Service {
         }
         let node = self.read(|state| state.member(id))?;
         let loser = LosingNode {
-            id,
+            id: Some(id),
             start_s,
             position,
             // A later version may have further kinds of choices.
@@ -96,7 +98,43 @@ impl Service {
             is_trusted: node.map_or(Ok(false), |node| self.is_still_wanted(&node))?,
             spared: self.own_certificates(caller)?,
         };
-        let mut merge = Box::new(self.read(|state| merge::plan(state, &loser))?);
+        let merge = self.read(|state| merge::plan(state, &loser))?;
+        self.commit_merge(name, Box::new(merge)).await?;
+        Ok(Applied::Done)
+    }
+
+    /// Merges the choices in the newest of these labels that the losing side has written. Its disks may return without
+    /// its node. `own` is the identity of this node.
+    pub(crate) async fn merge_labels(
+        &self,
+        own: &PeerIdentity,
+        mut labels: Vec<&ClusterLabel>,
+    ) -> Result<(), CallError> {
+        labels.sort_by_key(|label| label.time_ms);
+        let (label, common) = loop {
+            let Some(label) = labels.pop().map(ClusterLabel::state) else {
+                return Ok(());
+            };
+            if let Some(common) = self.read(|state| merge::common_state_of_label(state, &label))? {
+                break (label, common);
+            }
+        };
+        let (nodes, copies) = self.read(|_| Ok((label.members()?, label.copies()?)))?;
+        let mut is_trusted = !nodes.is_empty();
+        for voter in nodes.iter().filter(|node| !copies.contains(node)) {
+            let known = self.read(|state| state.member(voter.id))?;
+            is_trusted &= known.map_or(Ok(false), |node| self.is_still_wanted(&node))?;
+        }
+        let spared = self.own_certificates(own)?;
+        let merge =
+            self.read(|state| merge::plan_for_label(state, (label, &common), is_trusted, spared))?;
+        match merge.steps.is_empty() {
+            true => Ok(()),
+            false => self.commit_merge("label", Box::new(merge)).await,
+        }
+    }
+
+    async fn commit_merge(&self, name: &str, mut merge: Box<ChoiceMerge>) -> Result<(), CallError> {
         self.consensus
             .wait_for_level(&Command::MergeChoices(merge.clone()))
             .await;
@@ -111,7 +149,7 @@ impl Service {
         }
         self.consensus.propose_internal(merge).await?;
         copies::wait_until_copied(&self.consensus, &self.network).await;
-        Ok(Applied::Done)
+        Ok(())
     }
 
     /// The owner gives a machine up by removing or replacing its node, fencing its agent, or retiring its disks.

@@ -330,6 +330,16 @@ impl<K: Kv> State<K> {
         self.has(&search_key())
     }
 
+    /// The log time of the copy from which the cluster has started, if its last start was a takeover.
+    #[doc(hidden)]
+    pub fn taken_over_at_ms(&self) -> Result<Option<u64>, KvError> {
+        let start = Epoch(self.restarted_at_s()?);
+        let search = self.row::<ForkSearch>(&search_key())?;
+        Ok(search
+            .filter(|search| search.epoch == start)
+            .map(|search| search.copy_ms))
+    }
+
     /// The forks of all volumes.
     #[doc(hidden)]
     pub fn forks(&self) -> Result<Vec<Fork>, KvError> {

@@ -51,7 +51,8 @@ pub struct LostChanges {
 /// The result of the comparison with one losing node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ChoiceMerge {
-    pub node: MetadId,
+    /// It is `None` if the choices come from a label on the disks of that node's side.
+    pub node: Option<MetadId>,
     /// Each command restores a protection. The change is listed if there is no command, or if it is refused.
     pub steps: Vec<(Option<Command>, LostChange)>,
     /// Replaces the common state, so that the other nodes of that side do not bring the same changes again.
@@ -72,11 +73,13 @@ pub(super) fn merge<K: Kv>(
     now_ms: u64,
 ) -> Result<(), KvError> {
     let mut lost = state.lost_changes()?;
-    if lost.merged_nodes.contains(&merge.node) {
-        return Ok(());
+    if let Some(node) = merge.node {
+        if lost.merged_nodes.contains(&node) {
+            return Ok(());
+        }
+        lost.merged_nodes.insert(0, node);
+        lost.merged_nodes.truncate(MERGED_NODES_MAX);
     }
-    lost.merged_nodes.insert(0, merge.node);
-    lost.merged_nodes.truncate(MERGED_NODES_MAX);
     for (command, change) in &merge.steps {
         match command
             .as_ref()

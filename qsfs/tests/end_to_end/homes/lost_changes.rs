@@ -1,11 +1,13 @@
 //! What the losing side of a takeover had changed either holds again, or is listed.
 
-use super::machine::{Machine, Site};
+use super::machine::{Machine, Site, join};
 use super::takeover::{two_homes, wait_until_healthy};
 use crate::filled_cluster::assert_has;
 use qsfs_jepsen_tests::wait::holds;
 use qsfs_jepsen_tests::{wait_for, wait_for_success};
+use qsfs_metad::label::{ClusterLabel, key_of};
 use qsfs_proto::status::{FindingKind, Status};
+use std::fs;
 
 const LOCAL_ADMIN: &str = "--local-admin=@/data/metad";
 
@@ -65,7 +67,8 @@ fn protections_of_the_loser_hold_again_and_its_other_changes_are_listed() {
     admin(&par, "volume set photos --push-interval 7m");
     ams.power_on();
     wait_for("the list", || {
-        holds(!lost_changes(&par).is_empty(), "it is empty")
+        let all = lost_changes(&par).join("\n");
+        holds(all.contains("volume create papers"), all)
     });
     par.power_off();
     par.power_on();
@@ -112,4 +115,44 @@ fn protections_of_the_loser_hold_again_and_its_other_changes_are_listed() {
     par.run("takeover --data @/data --dismiss-changes --apply")
         .ok();
     assert_eq!(lost_changes(&par), [""; 0]);
+}
+
+#[test]
+fn disks_that_return_without_their_system_bring_the_protections_of_the_loser() {
+    let Some(site) = Site::new() else { return };
+    let [mut ams, mut par] = two_homes(&site);
+    wait_until_healthy(&ams);
+    par.shut_down();
+    admin(&ams, "volume set photos --retain 9d --quota 700MiB");
+    ams.run("key export-kit photos --read-only --kit ~/reader.kit")
+        .ok();
+    let line = client_line(&ams, "read-only");
+    let name = line.split_whitespace().next().unwrap();
+    ams.run(&format!("{LOCAL_ADMIN} client fence {name} --apply"));
+    let key = key_of(&fs::read_to_string(ams.dir().join("data/metad/ca-key.pem")).unwrap());
+    wait_for("a label with the fence", || {
+        let sealed = fs::read(ams.dir().join("a/qsfs/qsfs-label")).unwrap();
+        let label = ClusterLabel::open(&sealed, &key).unwrap();
+        holds(label.state().is_fenced(name).unwrap(), "it is older")
+    });
+    ams.power_off();
+    for system in ["data", ".local", ".config"] {
+        drop(fs::remove_dir_all(ams.dir().join(system)));
+    }
+
+    par.power_on();
+    wait_for_success("the takeover", || par.run("takeover --data @/data --apply"));
+    let token = admin(&par, "token create --role metad --ttl 1d");
+    ams.set_up_server(&join(token.trim(), "ams"));
+    let lost = wait_for("the list", || {
+        Some(lost_changes(&par))
+            .filter(|lost| !lost.is_empty())
+            .ok_or("it is empty")
+    });
+    assert!(
+        matches!(&lost[..], [one] if one.contains("--quota 700MiB")),
+        "{lost:?}"
+    );
+    assert_has(&client_line(&par, name), &["fenced"]);
+    assert_has(&admin(&par, "volume info photos"), &["9 d"]);
 }

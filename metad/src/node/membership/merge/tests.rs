@@ -74,7 +74,7 @@ fn sides(common: &[Mutation]) -> [Side; 2] {
 fn node(id: u64, loser: &Side) -> LosingNode {
     let sent = serde_json::to_string(&loser.choices().unwrap()).unwrap();
     LosingNode {
-        id: MetadId(id),
+        id: Some(MetadId(id)),
         start_s: 0,
         position: (1, 20 + id),
         choices: serde_json::from_str(&sent).unwrap(),
@@ -248,4 +248,61 @@ fn a_node_that_the_loser_has_removed_is_not_merely_left_behind() {
     run(&mut loser, Command::RemoveMetad(id));
     assert_eq!(merge(&mut winner, &node(2, &loser)), [""; 0]);
     assert!(winner.was_removed_from_earlier_start(id).unwrap());
+}
+
+#[test]
+fn a_label_brings_what_the_loser_had_and_leaves_the_rest_to_its_node() {
+    let token = Mutation::CreateToken {
+        hash: [0xab; 32],
+        role: Role::Client,
+        ttl_ms: DAY_MS,
+    };
+    let [mut winner, mut loser] = sides(&[retain(7), token]);
+    let label_of = |side: &Side| {
+        crate::label::ClusterLabel::new(side, Secret(String::new()))
+            .unwrap()
+            .state()
+    };
+    let survivor = crate::state::command::MemberRow {
+        id: MetadId(2),
+        name: "par".parse().unwrap(),
+        location: "par".parse().unwrap(),
+        address: "par:7400".into(),
+        removed: false,
+    };
+    let old_label = label_of(&loser);
+    let later = Entry::internal(
+        loser.log_time_ms().unwrap() + 1,
+        Command::Mutation(retain(30)),
+    );
+    crate::state::apply(&mut loser, &later).unwrap().unwrap();
+    fence(&mut loser, "laptop");
+    let label = label_of(&loser);
+    assert_eq!(
+        common_state_of_label(&winner, &label).unwrap(),
+        None,
+        "there was no takeover"
+    );
+    winner.take_over(1_800_000_000, 1, survivor).unwrap();
+    assert_eq!(common_state_of_label(&winner, &old_label).unwrap(), None);
+
+    let tokens = winner.tokens().unwrap();
+    let steps = [(); 2].map(|()| {
+        let common = common_state_of_label(&winner, &label).unwrap().unwrap();
+        let merge =
+            plan_for_label(&winner, (label_of(&loser), &common), true, BTreeSet::new()).unwrap();
+        let steps = merge.steps.len();
+        run(&mut winner, Command::MergeChoices(Box::new(merge)));
+        steps
+    });
+    assert_eq!(steps, [3, 0]);
+    assert!(winner.is_fenced("laptop").unwrap());
+    assert_eq!(winner.retention(VOLUME).unwrap().retain_ms, 30 * DAY_MS);
+    assert_eq!(winner.tokens().unwrap(), tokens);
+
+    change(&mut loser, rename("album"));
+    assert_eq!(
+        merge(&mut winner, &node(1, &loser)),
+        ["qsfs volume rename photos album"]
+    );
 }

@@ -77,6 +77,16 @@ impl<K: Kv> State<K> {
         Ok((!outlines.is_empty()).then(|| (outlines_key().to_vec(), encode(&outlines))))
     }
 
+    /// Gives the state of a label the retention settings that its outlines have, without any retained state.
+    #[doc(hidden)]
+    pub fn use_outlined_retention(&mut self) -> Result<(), KvError> {
+        let outlines: Option<BTreeMap<VolumeId, HistoryOutline>> = self.row(&outlines_key())?;
+        for (id, outline) in outlines.into_iter().flatten() {
+            self.put_row(key(id), &outline.row);
+        }
+        Ok(())
+    }
+
     /// The present as the state that it will become, without its sizes.
     fn unnoted_state(
         &self,
