@@ -54,11 +54,14 @@ pub(crate) fn are_related(one: ClientId, other: ClientId) -> bool {
 /// Acquires the lease for a mount that starts. If the holder may be this same mount from before a reboot, waits until
 /// the lease expires. A holder that renews the lease in that time runs on a copy of the state directory, and keeps the
 /// volume.
+///
+/// The mount of a home also waits for a lease from before a restore, so that it is writable when it appears.
 pub(crate) async fn acquire_at_start(
     cluster: &dyn Cluster,
     volume: VolumeId,
     id: ClientId,
     key: &VolumeKey,
+    is_home: bool,
 ) -> Result<HeldLease, MountError> {
     let begun = Instant::now();
     let mut last_seen = None;
@@ -76,6 +79,7 @@ pub(crate) async fn acquire_at_start(
         let is_late =
             begun.elapsed() > Duration::from_millis(settings.lease_ttl_ms) * LIFETIMES_MAX;
         let step = match found.lease {
+            Some(_) if is_home && found.epoch.0 == cluster.began_anew() && !is_late => None,
             Some(lease) if is_shared_holder(lease.client) && !are_related(lease.client, id) => {
                 Some("acquire the lease of a shared volume without --shared")
             }

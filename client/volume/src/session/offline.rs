@@ -106,7 +106,8 @@ impl Session {
         let lease = match self.terms.read_only {
             true => None,
             false => lease::if_free(
-                lease::acquire_at_start(cluster, self.volume.id, self.terms.holder_id, &key).await,
+                lease::acquire_at_start(cluster, self.volume.id, self.terms.holder_id, &key, false)
+                    .await,
             )?,
         };
         let Some(lease) = lease else {

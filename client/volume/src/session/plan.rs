@@ -222,7 +222,8 @@ impl SessionPlan<'_> {
         let id = self.holder_id();
         let at_once =
             |takeover| lease::acquire_with_key(cluster.as_ref(), volume.id, id, takeover, key);
-        let at_start = || lease::acquire_at_start(cluster.as_ref(), volume.id, id, key);
+        let at_start =
+            || lease::acquire_at_start(cluster.as_ref(), volume.id, id, key, self.home.is_some());
         Ok(match self.start {
             Start::Offline(_) => None,
             Start::After(suspended) => match suspended.check_lease(volume, id, &self.parts.dir) {
