@@ -111,7 +111,7 @@ impl HomesSoak {
         let oldest = before.max(self.promised);
         let (found, printed) = self.household.extract(disks, lost, &ALBUM, "");
         // An extraction takes the newest journal even if its data has not arrived. Earlier states must be asked for.
-        let earlier = || {
+        let earlier = |oldest: usize| {
             self.journals
                 .range(self.journal_before[oldest] + 1..)
                 .find_map(|id| {
@@ -120,7 +120,19 @@ impl HomesSoak {
                     self.history.accept(&found, oldest)
                 })
         };
-        self.history.accept(&found, oldest).or_else(earlier).unwrap_or_else(|| {
+        // A state in the middle of a tail cannot be asked for, and the tail leaves out data that was committed first.
+        let within_tail = || {
+            let has_it = printed.contains("unpushed changes")
+                && self.history.lacks_only_later_photos(&found, oldest)
+                && earlier(self.promised).is_some();
+            has_it.then_some(oldest)
+        };
+        let accepted = self
+            .history
+            .accept(&found, oldest)
+            .or_else(|| earlier(oldest))
+            .or_else(within_tail);
+        accepted.unwrap_or_else(|| {
             panic!(
                 "the status has promised push {}, and push {before} was extracted before. But without {lost:?}, \
                  the disks give push {:?}: {found:?}\n{printed}",

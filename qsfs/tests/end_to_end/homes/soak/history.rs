@@ -46,6 +46,22 @@ impl AlbumHistory {
         let push = *self.states.get(&found.complete)?;
         (found.incomplete == 0 && push >= oldest).then_some(push)
     }
+
+    /// Whether an extraction is a state from push `oldest` on, and only photos that were added later are incomplete.
+    pub(super) fn lacks_only_later_photos(&self, found: &FoundPhotos, oldest: usize) -> bool {
+        let mut later = self
+            .states
+            .iter()
+            .filter(|(_, push)| **push >= oldest)
+            .map(|(photos, _)| photos);
+        let newest_pushed = later.clone().filter_map(BTreeSet::last).min();
+        later.any(|photos| {
+            let lacking = photos - &found.complete;
+            found.complete.is_subset(photos)
+                && lacking.len() == found.incomplete
+                && lacking.first() > newest_pushed
+        })
+    }
 }
 
 #[test]
@@ -70,6 +86,12 @@ fn older_incomplete_and_invented_states_are_rejected() {
     assert_eq!(accept(&[2, 3], 1, 0), None);
     assert_eq!(accept(&[3], 0, 0), None);
     assert_eq!(accept(&[], 0, 0), None);
+    let without_third = FoundPhotos {
+        complete: [2].into(),
+        incomplete: 1,
+    };
+    assert!(history.lacks_only_later_photos(&without_third, 0));
+    assert!(!history.lacks_only_later_photos(&without_third, 1));
 
     assert_eq!(history.promised(&Value::Null), Some(1));
     assert_eq!(history.promised(&json!({"time_ms": 199})), Some(0));
