@@ -401,6 +401,7 @@ async fn serve(
         served = serving => served.map_err(NodeError::from),
         stopped = wait_until_stopped(core) => Err(NodeError::Raft(stopped)),
         error = takeovers.until_taken_over(&consensus, &memory, &leader_contact) => Err(error),
+        never = membership::moved_leader::watch(core, &consensus, node.id) => match never {},
         () = removal::wait_until_removed(core, &leader_contact, node.id) => {
             Err(NodeError::Removed { name: node.name.clone() })
         }

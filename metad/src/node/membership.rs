@@ -10,6 +10,7 @@
 //! - `own_admin`: the clients with which a node asks other nodes as an admin
 //! - `readmission`: decides whether a node may join again without a token from the owner
 //! - `names`: the names under which clients and metadata nodes are listed and fenced
+//! - `moved_leader`: lets a leader hand over when its machine loses its address
 //! - `removal`: lets a node detect that it was removed
 //! - [`rejoin`]: replaces a node whose log or state is damaged by a new member in the same directory
 
@@ -17,6 +18,7 @@ pub(crate) mod copies;
 pub(crate) mod join;
 pub mod members;
 pub(crate) mod merge;
+pub(crate) mod moved_leader;
 pub(crate) mod names;
 pub(crate) mod own_admin;
 pub(crate) mod preview;

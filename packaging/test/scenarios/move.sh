@@ -7,8 +7,17 @@ for machine in m1 m2 m3 n1 n2; do
   former=$(address_of "$machine")
   address=10.0.0.$((${former##*.} + 100))
   echo "$machine moves from $former to $address"
+  if [ "$machine" = m3 ]; then
+    # While a voter is paused, no election succeeds. So the leader reaches the other voter again, and stays the leader.
+    eventually m1 'qsfs metad transfer m3'
+    on m2 'systemctl kill --signal STOP qsfs-metad'
+  fi
   ip -n "$machine" address del "$former/24" dev eth0
   ip -n "$machine" address add "$address/24" dev eth0
+  if [ "$machine" = m3 ]; then
+    eventually m3 'journalctl --unit qsfs-metad | grep "has lost its address"'
+    on m2 'systemctl kill --signal CONT qsfs-metad'
+  fi
   if has_service "$machine" metad; then
     helper=m1
     [ "$machine" != m1 ] || helper=m2
