@@ -356,14 +356,21 @@ async fn follow_requests(
     };
     let watching = async {
         if let Some(dead_end) = dead_end {
-            session.until_dead_end().await;
-            dead_end.cancel();
+            // This needs a task of its own, because a handover can block the present one.
+            let session = Arc::clone(&session);
+            let task = tokio::spawn(stop.clone().run_until_cancelled_owned(async move {
+                session.until_dead_end().await;
+                dead_end.cancel();
+            }));
+            if let Err(error) = task.await {
+                tracing::error!(%error, "the task that starts this mount again has failed");
+            }
         }
     };
     tokio::join!(
         session.change_roles(flush, &stop),
         stop.run_until_cancelled(showing),
-        stop.run_until_cancelled(watching),
+        watching,
         stop.run_until_cancelled(session.serve_snapshot_requests(flush))
     );
 }

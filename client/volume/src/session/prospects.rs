@@ -4,13 +4,15 @@ use super::Session;
 use super::role::Role;
 use super::role::dead_end::{DeadEnd, Prospects, ShownHistory};
 use super::rollback::rollback_epoch;
-use super::view::VolumeView;
+use super::view::{VolumeView, read_main_home};
 use crate::error::MountError;
 use qsfs_zstor::id::Epoch;
 use std::time::{Duration, Instant};
 
 /// The longest time between two looks. A writer gets no views without a leader.
 const LOOK_EVERY: Duration = Duration::from_secs(5);
+/// A look that takes longer begins again.
+const LOOK_MAX: Duration = Duration::from_secs(60);
 /// For how long a shared mount waits for a leader, before it gives way to a mount that reads the copy.
 const LEADER_WAIT_MAX: Duration = Duration::from_secs(15);
 
@@ -28,17 +30,35 @@ impl Session {
         let mut views = self.views.subscribe();
         let mut leaderless_since = None;
         let mut owners_rollback_at = None;
+        let mut has_warned = false;
         loop {
             let _ = tokio::time::timeout(LOOK_EVERY, views.changed()).await;
             let view = views.borrow_and_update().clone();
             let reads_copy = self.context.cluster.reads_copy();
             leaderless_since = reads_copy.then(|| leaderless_since.unwrap_or_else(Instant::now));
             let role = self.mount.role.get();
-            let Ok(history) = self
-                .shown_history(role, &view, &mut owners_rollback_at)
-                .await
-            else {
-                continue;
+            let looking = async {
+                let view = self.view_for(role, view).await?;
+                let history = self
+                    .shown_history(role, &view, &mut owners_rollback_at)
+                    .await?;
+                Ok::<_, MountError>((view, history))
+            };
+            let (view, history) = match tokio::time::timeout(LOOK_MAX, looking).await {
+                Ok(Ok(found)) => found,
+                failed => {
+                    if role == Role::Fenced && !std::mem::replace(&mut has_warned, true) {
+                        let error = failed
+                            .ok()
+                            .and_then(Result::err)
+                            .map(tracing::field::display);
+                        tracing::warn!(
+                            error,
+                            "this mount cannot find out yet how the volume has continued"
+                        );
+                    }
+                    continue;
+                }
             };
             let prospects = Prospects {
                 kind: self.terms.home_kind(),
@@ -54,6 +74,20 @@ impl Session {
                 return reason;
             }
         }
+    }
+
+    /// A fenced home shows outdated files until it starts again, so it asks the leader itself. The routine polls of a
+    /// writer may go to any node, also to one that is just leaving or joining the cluster.
+    async fn view_for(&self, role: Role, polled: VolumeView) -> Result<VolumeView, MountError> {
+        let Some(home) = self.terms.home.as_ref().filter(|_| role == Role::Fenced) else {
+            return Ok(polled);
+        };
+        let cluster = self.context.cluster.as_ref();
+        let view = VolumeView::read(cluster, self.volume.id).await?;
+        let main = read_main_home(cluster, home)
+            .await
+            .map_err(MountError::metad("look up the main home"))?;
+        Ok(VolumeView { main, ..view })
     }
 
     /// `owners_rollback_at` is the epoch at which the last rollback was found to be no takeover, which saves asking.
