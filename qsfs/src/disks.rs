@@ -1,4 +1,4 @@
-//! Opens a volume with its kit from the directories of its backends, or from a mirror, for `qsfs extract` and
+//! Opens a volume with its kit from the directories of its backends and from mirrors, for `qsfs extract` and
 //! `qsfs mount --from`.
 //!
 //! ```text
@@ -13,10 +13,10 @@ use crate::exit::CommandError;
 use crate::output::{TextTable, printable};
 use crate::{daemon, progress, units};
 use find::FoundBackend;
-use mirror::GivenMirror;
+use mirror::{ChosenMirrorState, GivenMirror};
 use qsfs_admin::history::{InvalidTime, StateName};
 use qsfs_metad::label::ClusterLabel;
-use qsfs_mirror::internal::StateFile;
+use qsfs_mirror::internal::MirrorAddress;
 use qsfs_proto::ErrorKind;
 use qsfs_proto::api::{Backend, RetainedState};
 use qsfs_proto::clock::format_utc;
@@ -61,15 +61,14 @@ pub(crate) fn failure(error: DiskError) -> anyhow::Error {
     CommandError::new(error.kind(), error.to_string()).into()
 }
 
-/// A kit, and the backends or the mirror that a user has given.
+/// A kit, and the backends and mirrors that a user has given.
 pub(crate) struct GivenDisks {
     pub(crate) kit: RecoveryKit,
     pub(crate) backends: Vec<FoundBackend>,
     label: Option<ClusterLabel>,
     /// The backends that the label lists and that were not given.
     pub(crate) missing: Vec<Backend>,
-    /// If this is set, there are no backends.
-    pub(crate) mirror: Option<GivenMirror>,
+    mirrors: Vec<GivenMirror>,
 }
 
 impl GivenDisks {
@@ -79,8 +78,23 @@ impl GivenDisks {
         credentials: Option<&Path>,
     ) -> anyhow::Result<Self> {
         let kit = RecoveryKit::load(kit)?;
-        let mirror = GivenMirror::find(&kit, disks, credentials)?;
-        let backends = find::in_all(if mirror.is_some() { &[] } else { disks })?;
+        let mut mirrors = Vec::<GivenMirror>::new();
+        let mut backends = Vec::new();
+        for given in disks {
+            let addresses =
+                MirrorAddress::find(given, kit.volume_id).map_err(crate::mirror::failure)?;
+            let found = match addresses.first() {
+                None => find::in_all(std::slice::from_ref(given))?,
+                Some(MirrorAddress::Directory(_)) => find::beside_mirror(given),
+                Some(MirrorAddress::Bucket { .. }) => Vec::new(),
+            };
+            find::add_new(&mut backends, found);
+            for address in addresses {
+                if mirrors.iter().all(|known| known.address != address) {
+                    mirrors.push(GivenMirror::new(address, credentials)?);
+                }
+            }
+        }
         let label = label::newest(&backends, &kit);
         let listed = label.as_ref().map(ClusterLabel::backends).transpose()?;
         let mut missing = listed.unwrap_or_default();
@@ -90,8 +104,12 @@ impl GivenDisks {
             backends,
             label,
             missing,
-            mirror,
+            mirrors,
         })
+    }
+
+    pub(crate) const fn has_only_mirrors(&self) -> bool {
+        self.backends.is_empty()
     }
 
     /// Whether the volume has or had this name. It may have been renamed since the kit was written.
@@ -103,11 +121,15 @@ impl GivenDisks {
 
     /// Says which disks were given, which are missing, and where these were last.
     pub(crate) fn overview(&self) -> anyhow::Result<String> {
-        if let Some(mirror) = &self.mirror {
-            return Ok(format!(
+        let mut mirrors = String::new();
+        for mirror in &self.mirrors {
+            mirrors += &format!(
                 "reading the mirror {}\n",
                 printable(&mirror.address.to_string())
-            ));
+            );
+        }
+        if self.has_only_mirrors() {
+            return Ok(mirrors);
         }
         let listed = self.label.as_ref().map(ClusterLabel::backends);
         let listed = listed.transpose()?.unwrap_or_default();
@@ -160,7 +182,7 @@ impl GivenDisks {
             )
         });
         Ok(format!(
-            "{}{summary}\n{}",
+            "{}{summary}\n{}{mirrors}",
             table.render(),
             notes.collect::<String>()
         ))
@@ -180,9 +202,12 @@ impl GivenDisks {
 
     /// Indexes the pieces. `scratch` is an empty private directory, which must outlive the result.
     pub(crate) fn open(self, scratch: &Path) -> anyhow::Result<OpenDisks> {
-        if let Some(mirror) = &self.mirror {
+        let set = mirror::open_all(&self.mirrors, &self.kit)?;
+        let mirrors = set.members(scratch);
+        if self.has_only_mirrors() {
             return Ok(OpenDisks {
-                source: OpenSource::Mirror(mirror.open(&self.kit, scratch)?, Mutex::default()),
+                source: OpenSource::Mirrors(Mutex::default()),
+                mirrors,
                 given: self,
                 scratch: scratch.to_owned(),
             });
@@ -196,14 +221,14 @@ impl GivenDisks {
             VolumeDisks::open(&files, &self.kit, scratch, &expect, &|| bar.inc(1))
         });
         bar.finish_and_clear();
+        let mut disks = disks.map_err(failure)?;
+        disks.mirrors = set;
         let facts = self.label.as_ref();
         let facts =
             facts.map(|label| label::facts(label, self.kit.volume_id, !self.missing.is_empty()));
         Ok(OpenDisks {
-            source: OpenSource::Disks(
-                disks.map_err(failure)?,
-                facts.transpose()?.unwrap_or_default(),
-            ),
+            mirrors,
+            source: OpenSource::Disks(Box::new(disks), facts.transpose()?.unwrap_or_default()),
             given: self,
             scratch: scratch.to_owned(),
         })
@@ -212,30 +237,31 @@ impl GivenDisks {
 
 /// Where the states of a volume come from.
 enum OpenSource {
-    Disks(VolumeDisks, LabelFacts),
-    /// A mirror, with the state that was opened last.
-    Mirror(VolumeMirror, Mutex<Option<StateFile>>),
+    Disks(Box<VolumeDisks>, LabelFacts),
+    /// Only mirrors, with the state that was opened last.
+    Mirrors(Mutex<Option<ChosenMirrorState>>),
 }
 
-/// The given disks with the index of their pieces, or the given mirror.
+/// The given disks with the index of their pieces, and the given mirrors.
 pub(crate) struct OpenDisks {
     pub(crate) given: GivenDisks,
     source: OpenSource,
+    mirrors: Vec<VolumeMirror>,
     scratch: PathBuf,
 }
 
 impl OpenDisks {
-    /// Returns the index of the pieces, unless the source is a mirror.
+    /// Returns the index of the pieces, if disks were given.
     pub(crate) fn index(&self) -> Option<&PieceIndex> {
         match &self.source {
             OpenSource::Disks(disks, _) => Some(&disks.index),
-            OpenSource::Mirror(..) => None,
+            OpenSource::Mirrors(_) => None,
         }
     }
 
     /// Returns the number and the time of each state that is known, the oldest first.
     pub(crate) async fn listed_states(&self) -> anyhow::Result<Vec<(u64, u64)>> {
-        if let OpenSource::Mirror(mirror, _) = &self.source {
+        if let Some(mirror) = self.mirrors.first() {
             let states = mirror.states().await.map_err(failure)?;
             return Ok(states
                 .iter()
@@ -250,10 +276,10 @@ impl OpenDisks {
     }
 
     /// Returns the state of a mirror that was opened last.
-    pub(crate) fn mirror_state(&self) -> Option<StateFile> {
+    pub(crate) fn mirror_state(&self) -> Option<ChosenMirrorState> {
         match &self.source {
             OpenSource::Disks(..) => None,
-            OpenSource::Mirror(_, opened) => *opened.lock().unwrap_or_else(PoisonError::into_inner),
+            OpenSource::Mirrors(opened) => *opened.lock().unwrap_or_else(PoisonError::into_inner),
         }
     }
 
@@ -281,6 +307,9 @@ impl OpenDisks {
             DiskState::Journal(id) => return Ok(WantedState::Journal(id, Epoch(u64::MAX))),
             DiskState::Retained(name) => name,
         };
+        if let (StateName::Number(_), Some(mirror)) = (name, self.mirrors.first()) {
+            return mirror::resolve(mirror, state).await;
+        }
         let states = self.retained_states().await?;
         let label_ms = self.given.label.as_ref().map_or(0, |label| label.time_ms);
         let listed = states.iter().rfind(|state| match name {
@@ -324,9 +353,10 @@ impl OpenDisks {
                         .await
                         .map_err(failure)
                 }
-                OpenSource::Mirror(mirror, opened) => {
-                    let (volume, file) = mirror::open_state(mirror, state, hide_snapshots).await?;
-                    *opened.lock().unwrap_or_else(PoisonError::into_inner) = Some(file);
+                OpenSource::Mirrors(opened) => {
+                    let (volume, chosen) =
+                        mirror::open_state(&self.mirrors, state, hide_snapshots).await?;
+                    *opened.lock().unwrap_or_else(PoisonError::into_inner) = Some(chosen);
                     Ok(volume)
                 }
             }
@@ -346,9 +376,13 @@ impl OpenDisks {
         if let Some(state) = self.mirror_state() {
             text += &format!(
                 ", from state {} of {}",
-                state.number,
-                format_utc(state.time_ms)
+                state.file.number,
+                format_utc(state.file.time_ms)
             );
+            if self.mirrors.len() > 1 {
+                let address = self.given.mirrors[state.mirror].address.to_string();
+                text += &format!(" in {}", printable(&address));
+            }
         }
         if volume.tail_operations > 0 {
             let changes = counted(volume.tail_operations, "unpushed change");

@@ -31,8 +31,8 @@ pub(crate) struct ExtractArguments {
     /// Recovery kit of the volume; a paper kit will do
     #[arg(long, value_name = "FILE")]
     kit: PathBuf,
-    /// Directory of a backend, or the place where its disk is mounted; repeat this for each disk. Or a mirror: its
-    /// directory, or s3://BUCKET/PREFIX
+    /// Directory of a backend, or the place where its disk is mounted. Or a mirror: its directory, or
+    /// s3://BUCKET/PREFIX. Repeat this for each disk and each mirror
     #[arg(long, value_name = "DISK", required = true)]
     from: Vec<PathBuf>,
     /// File with the key and the server of the bucket, as for `qsfs mirror` [default: the variables of AWS]
@@ -100,7 +100,7 @@ pub(crate) async fn run(arguments: ExtractArguments) -> anyhow::Result<()> {
     let state = state_json(&disks, &volume);
     let loss = volume.remarks.iter().find(|one| one.is_loss()).cloned();
     let paths = arguments.paths.clone();
-    let is_mirror = disks.given.mirror.is_some();
+    let is_mirror = disks.given.has_only_mirrors();
     let name = disks.given.kit.volume.clone();
     let (report, damage) = spawn_blocking(move || copy(disks, volume, &paths, dir)).await??;
     arguments.say(&damage)?;
@@ -283,7 +283,7 @@ fn state_json(disks: &OpenDisks, volume: &DiskVolume) -> Value {
         "missing_backends": missing.collect::<Vec<_>>(),
         "changed_ms": volume.changed_ms,
         "journal": volume.head.0,
-        "mirror_state": disks.mirror_state().map(|state| state.number),
+        "mirror_state": disks.mirror_state().map(|state| state.file.number),
         "tail_operations": volume.tail_operations,
         "remarks": remarks.collect::<Vec<_>>(),
     })

@@ -250,6 +250,13 @@ pub(crate) async fn run(arguments: MirrorArguments, cluster: Option<&Path>) -> a
     if let Some(unpushed) = unpushed {
         notice(&unpushed.describe());
     }
+    if !summary.left_out.is_empty() {
+        let text = format!(
+            "{}. All other data is copied, and a later run adds what has come back",
+            report.problem
+        );
+        return Err(CommandError::new(ErrorKind::DataUnavailable, text).into());
+    }
     if report.emptied_ms > 0 {
         let text = format!(
             "the mirror had lost all its states on {}, and was begun anew. Find out what has deleted them, and run \
@@ -343,7 +350,16 @@ fn describe(
             counted(report.held_states, "state")
         );
     }
-    let part = unpushed.map_or("the present", |_| "the last push");
+    if summary.states_before_gaps > 0 {
+        text += &format!(
+            "note: the mirror keeps {} beyond --keep, because later states lack data\n",
+            counted(summary.states_before_gaps, "state")
+        );
+    }
+    let part = match summary.left_out.is_empty() {
+        true => unpushed.map_or("the present", |_| "the last push"),
+        false => "an incomplete copy",
+    };
     text + &format!(
         "{address} has {part} of {volume} as state {} of {}; it holds {} in {}\n",
         state.number,
@@ -363,6 +379,9 @@ fn summary_json(
     shown["is_new_state"] = json!(summary.is_new);
     shown["copied_objects"] = json!(summary.copied_objects);
     shown["copied_bytes"] = json!(summary.copied_bytes);
+    shown["spare_bytes"] = json!(summary.spare_bytes);
+    shown["left_out_datafiles"] = json!(summary.left_out);
+    shown["states_before_gaps"] = json!(summary.states_before_gaps);
     shown["checked_bytes"] = json!(summary.checked_bytes);
     shown["expired_states"] = json!(summary.expired_states);
     shown["freed_bytes"] = json!(summary.freed_bytes);

@@ -80,7 +80,7 @@ pub(crate) struct MountArguments {
     #[arg(long, value_name = "DIR")]
     state_dir: Option<PathBuf>,
     /// Mount read-only from this disk, without a cluster: the directory of a backend, or the place where its disk is
-    /// mounted; repeat this for each disk. Or a mirror: its directory, or s3://BUCKET/PREFIX
+    /// mounted. Or a mirror: its directory, or s3://BUCKET/PREFIX. Repeat this for each disk and each mirror
     #[arg(long, value_name = "DISK", requires = "kit", conflicts_with_all = NOT_FROM_DISKS)]
     from: Vec<PathBuf>,
     /// File with the key and the server of the bucket, as for `qsfs mirror` [default: the variables of AWS]

@@ -8,12 +8,14 @@
 //! A pass keeps what it has uploaded, so each one has less to do, and a first copy of a changing volume ends.
 
 mod check;
+mod gaps;
 mod holdings;
 mod inventory;
 mod prune;
 mod publish;
 mod reporter;
 mod source;
+mod spares;
 mod transfer;
 
 use crate::error::MirrorError;
@@ -22,6 +24,7 @@ use crate::format::{README_FILE, readme};
 use crate::mirror::Mirror;
 use crate::target::Creation;
 use futures::future::{BoxFuture, FutureExt};
+use gaps::LostDatafiles;
 use holdings::Holdings;
 use inventory::VolumeInventory;
 use qsfs_proto::api::Volume;
@@ -30,8 +33,10 @@ use qsfs_proto::client::MetadClient;
 use qsfs_proto::clock::millis;
 use qsfs_proto::identity::LiveIdentity;
 use qsfs_proto::internal::{MIRROR_CHECK_EVERY_MS, MirrorReport};
+use qsfs_zstor::id::DatafileId;
 use reporter::MirrorReporter;
 use source::ClusterSource;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -84,6 +89,12 @@ pub struct RoundSummary {
     pub copied_objects: u64,
     /// The size of these datafiles.
     pub copied_bytes: u64,
+    /// The bytes of the second copies of journals and checkpoints, and of partial datafiles, that were uploaded.
+    pub spare_bytes: u64,
+    /// The datafiles that the newest state lacks, because the cluster has lost them.
+    pub left_out: Vec<DatafileId>,
+    /// The number of expired states that stay, because later states lack datafiles.
+    pub states_before_gaps: u64,
     /// The bytes that a check has downloaded; `None` if there was no check.
     pub checked_bytes: Option<u64>,
     /// The number of states that were deleted.
@@ -103,6 +114,10 @@ pub struct Copier {
     volume_name: String,
     inventory: VolumeInventory,
     holdings: Holdings,
+    /// The datafiles of the inventory that the last pass has done without.
+    left_out: LostDatafiles,
+    /// The expired states that the last pruning has kept.
+    before_gaps: BTreeSet<StateFile>,
     /// When the states were last listed.
     looked_at: Option<Instant>,
     /// When the last pruning ended.
@@ -134,6 +149,8 @@ impl Copier {
                 volume_name: volume.name.to_string(),
                 inventory: VolumeInventory::new(volume),
                 holdings: Holdings::default(),
+                left_out: LostDatafiles::new(),
+                before_gaps: BTreeSet::new(),
                 looked_at: None,
                 pruned_at: None,
                 summary: RoundSummary::default(),
@@ -164,7 +181,11 @@ impl Copier {
                     Ok(summary) => {
                         log(&summary);
                         backoff.reset();
-                        last_problem.clear();
+                        let gaps = self.describe_gaps().unwrap_or_default();
+                        if !gaps.is_empty() && gaps != last_problem {
+                            tracing::warn!("{gaps}");
+                        }
+                        last_problem = gaps;
                         interval.saturating_sub(began.elapsed())
                     }
                     Err(error) => {
@@ -214,7 +235,7 @@ impl Copier {
             // What an interrupted request has done is unknown, and another disk may be mounted next.
             self.holdings.is_listed &= matches!(
                 error,
-                MirrorError::Metad(_) | MirrorError::Unreadable { .. }
+                MirrorError::Metad(_) | MirrorError::Unreadable { .. } | MirrorError::Lost { .. }
             );
         }
         let head = match is_unplugged {
@@ -234,6 +255,7 @@ impl Copier {
                 .err()
                 .filter(|_| !is_unplugged)
                 .map(ToString::to_string)
+                .or_else(|| self.describe_gaps())
                 .unwrap_or_default();
             report.bytes_per_s = 0;
             if head == Some(report.head) {
@@ -242,6 +264,7 @@ impl Copier {
         });
         reporter.send_news().await;
         self.summary.state = self.holdings.catalog.newest();
+        self.summary.left_out = self.left_out.keys().map(|object| object.id).collect();
         outcome.map(|()| std::mem::take(&mut self.summary))
     }
 
@@ -260,7 +283,8 @@ impl Copier {
         let is_recent = self
             .looked_at
             .is_some_and(|at| at.elapsed() < IDLE_LOOK_EVERY.min(self.keep() / 8));
-        let is_due = self.is_check_due() && self.holdings.newest.is_some();
+        let is_due =
+            !self.left_out.is_empty() || (self.is_check_due() && self.holdings.newest.is_some());
         if !is_recent || is_due || self.mirror.target.is_plugged_in().await.is_some() {
             return Ok(false);
         }
@@ -284,8 +308,13 @@ impl Copier {
         self.mirror.target.prepare(creation).await?;
         self.holdings.is_listed &= !(self.is_check_due() && self.holdings.newest.is_some());
         let mut damage = None;
-        if self.look().await? && !self.is_newest_complete().await? {
-            damage = Some(self.check().await?);
+        if self.look().await? {
+            match self.is_newest_complete().await? {
+                true => self
+                    .reporter
+                    .change(|report| self.holdings.describe_state(report)),
+                false => damage = Some(self.check().await?),
+            }
         }
         match self.catch_up().await {
             Err(error) if error.may_lack_room() => match self.make_room().await {
@@ -312,7 +341,8 @@ impl Copier {
             self.inventory.forget();
             self.catch_up().await?;
         }
-        self.prune(is_pruning_due).await
+        self.prune(is_pruning_due).await?;
+        self.add_spares().await
     }
 
     /// Lists the states, and all other files too if somebody else has changed the mirror. Returns whether it has.
@@ -324,6 +354,7 @@ impl Copier {
             return Ok(false);
         }
         self.holdings.list(&self.mirror, catalog).await?;
+        self.remove_leftover_states().await?;
         if self.holdings.objects.is_empty() {
             self.mirror
                 .put_text(README_FILE, readme(&self.volume_name))
@@ -339,6 +370,7 @@ impl Copier {
                 report.checked_ms = 0;
                 report.lost_objects = 0;
                 report.repaired_objects = 0;
+                self.holdings.describe_state(report);
             }
             if self.options.create {
                 report.emptied_ms = 0;
@@ -358,10 +390,8 @@ impl Copier {
             if !self.copy_missing().await? {
                 self.inventory.forget();
             } else if self.publish().await? {
-                self.reporter.change(|report| {
-                    self.holdings.describe(report);
-                    report.current_ms = self.inventory.time_ms;
-                });
+                self.reporter
+                    .change(|report| self.describe_published(report));
                 return Ok(());
             }
             self.look().await?;

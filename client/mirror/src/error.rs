@@ -90,6 +90,18 @@ pub enum MirrorError {
         /// Why it cannot be read.
         reason: String,
     },
+    /// The cluster cannot deliver a datafile, and waiting for backends would not help. Only the loss of a journal or a
+    /// checkpoint ends a round.
+    #[error(
+        "the cluster has lost a part of datafile {datafile}, without which no new state can be read; `qsfs status` \
+         says what to do"
+    )]
+    Lost {
+        /// The datafile.
+        datafile: DatafileId,
+        /// A lost byte of its object.
+        offset: u64,
+    },
     /// The pieces of a shard have correct checksums, but are not what the writer has stored.
     #[error("shard {0} differs from its record")]
     WrongShard(usize),
@@ -110,9 +122,11 @@ impl MirrorError {
         match self {
             Self::Usage(_) => ErrorKind::Usage,
             Self::Metad(error) => error.kind(),
-            Self::Missing(_) | Self::Damaged(_) | Self::Unreadable { .. } | Self::WrongShard(_) => {
-                ErrorKind::DataUnavailable
-            }
+            Self::Missing(_)
+            | Self::Damaged(_)
+            | Self::Unreadable { .. }
+            | Self::Lost { .. }
+            | Self::WrongShard(_) => ErrorKind::DataUnavailable,
             Self::Unplugged { .. }
             | Self::SystemDiskFull(_)
             | Self::Full(_)

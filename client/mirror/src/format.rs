@@ -1,9 +1,9 @@
 //! The names and contents of the files of a mirror. It does no I/O.
 //!
 //! ```text
-//! qsfs-VOLUMEID/objects/XX/NAME   one for each datafile
+//! qsfs-VOLUMEID/objects/XX/NAME   one for each datafile, and two for a journal or a checkpoint
 //!               lists/HASH        the names of about a thousand datafiles with file contents
-//!               states/NAME       the journals and the lists of one state; and the marks of copiers
+//!               states/NAME       the journals and the lists of one state, twice; and the marks of copiers
 //! ```
 
 pub(crate) mod catalog;

@@ -3,11 +3,11 @@
 use crate::error::MirrorError;
 use crate::format::catalog::Catalog;
 use crate::format::object::{HASH_BYTES, MirroredDatafile};
-use crate::format::state::{DatafileList, MirrorState, StateFile, TextHash, parse_list};
+use crate::format::state::{DatafileList, MirrorState, StateCopy, StateFile, TextHash, parse_list};
 use crate::format::{LISTS_DIR, OBJECTS_DIR, STATES_DIR};
-use crate::target::{MirrorPlace, Target};
+use crate::target::{Contents, MirrorPlace, Target};
 use bytes::Bytes;
-use futures::stream::{self, StreamExt};
+use futures::stream::{self, StreamExt, TryStreamExt};
 use qsfs_link::{Limit, Throttle};
 use qsfs_zstor::codec::ObjectHeader;
 use qsfs_zstor::id::VolumeId;
@@ -109,9 +109,34 @@ impl Mirror {
         .await
     }
 
-    /// Reads a state.
+    /// Returns the text of a state from one of its files.
+    pub(crate) async fn read_state_copy(
+        &self,
+        file: StateFile,
+        copy: StateCopy,
+    ) -> Result<Bytes, MirrorError> {
+        let accept = |read| Some(copy.convert(read)).filter(|text| TextHash::of(text) == file.hash);
+        self.read(copy.path(file), None, accept).await
+    }
+
+    pub(crate) async fn put_state_copy(
+        &self,
+        file: StateFile,
+        copy: StateCopy,
+        text: Bytes,
+    ) -> Result<(), MirrorError> {
+        self.put_bytes(&copy.path(file), copy.convert(text)).await
+    }
+
+    /// Reads a state. Its spare is tried after any error, because some servers fail a request for a damaged file.
     pub async fn read_state(&self, file: StateFile) -> Result<MirrorState, MirrorError> {
-        let text = self.read_text(file.path(), file.hash).await?;
+        let text = match self.read_state_copy(file, StateCopy::Original).await {
+            Ok(text) => text,
+            Err(first) => {
+                let spare = self.read_state_copy(file, StateCopy::Spare).await;
+                spare.map_err(|second| if second.is_loss() { first } else { second })?
+            }
+        };
         MirrorState::decode(&text).ok_or_else(|| MirrorError::NewerFormat(file.path()))
     }
 
@@ -140,7 +165,8 @@ impl Mirror {
         open: impl Fn(Bytes) -> Option<T>,
     ) -> Result<T, MirrorError> {
         let bytes = range.end - range.start;
-        let accept = |read: Bytes| (read.len() as u64 == bytes).then(|| open(read))?;
+        let accept =
+            |read: Bytes| (read.len() as u64 == bytes).then(|| open(object.convert(read)))?;
         self.read(object.path(), Some(range), accept).await
     }
 
@@ -157,29 +183,65 @@ impl Mirror {
     }
 
     async fn has_its_hash(&self, object: MirroredDatafile) -> Result<bool, MirrorError> {
+        let mut parts = self.verified(object);
+        loop {
+            match parts.try_next().await {
+                Ok(Some(_)) => {}
+                Ok(None) => return Ok(true),
+                Err(MirrorError::Damaged(_)) => return Ok(false),
+                Err(error) => return Err(error),
+            }
+        }
+    }
+
+    /// Returns an object and its hash in parts. If the object is damaged, an error takes the place of a part.
+    pub(crate) fn verified(&self, object: MirroredDatafile) -> Contents<'_> {
         let mut hasher = blake3::Hasher::new();
         let mut stored_hash = Vec::new();
-        let mut at = 0;
-        while at < object.bytes() {
-            let end = object.bytes().min(at + VERIFY_BYTES);
-            let read = self.read_object(object, at..end, Some).await?;
-            if at == 0 && !ObjectHeader::names(&object.ids(self.volume), &read) {
-                return Ok(false);
-            }
-            let hashed = usize::try_from((object.bytes() - HASH_BYTES).saturating_sub(at))
+        let read = move |part: u64| async move {
+            let range = part * VERIFY_BYTES..object.bytes().min((part + 1) * VERIFY_BYTES);
+            (range.clone(), self.read_object(object, range, Some).await)
+        };
+        let verify = move |(range, read): (Range<u64>, Result<Bytes, MirrorError>)| {
+            let read = read?;
+            let hashed = usize::try_from((object.bytes() - HASH_BYTES).saturating_sub(range.start))
                 .unwrap_or(usize::MAX);
             let (contents, hash) = read.split_at(hashed.min(read.len()));
             hasher.update(contents);
             stored_hash.extend_from_slice(hash);
-            at = end;
-        }
-        Ok(hasher.finalize().as_bytes()[..] == stored_hash[..])
+            let is_other =
+                range.start == 0 && !ObjectHeader::names(&object.ids(self.volume), &read);
+            let differs =
+                range.end == object.bytes() && hasher.finalize().as_bytes()[..] != stored_hash[..];
+            match is_other || differs {
+                true => Err(MirrorError::Damaged(object.path())),
+                false => Ok(read),
+            }
+        };
+        stream::iter(0..object.bytes().div_ceil(VERIFY_BYTES))
+            .then(read)
+            .map(verify)
+            .boxed()
+    }
+
+    /// Stores a file of a datafile. `contents` are the object and its hash.
+    pub(crate) async fn put_object(
+        &self,
+        object: MirroredDatafile,
+        contents: Contents<'_>,
+    ) -> Result<(), MirrorError> {
+        let file = contents.map_ok(move |part| object.convert(part)).boxed();
+        self.target.put(&object.path(), object.bytes(), file).await
     }
 
     pub(crate) async fn put_text(&self, path: &str, text: String) -> Result<(), MirrorError> {
-        let bytes = text.len() as u64;
+        self.put_bytes(path, text.into()).await
+    }
+
+    async fn put_bytes(&self, path: &str, file: Bytes) -> Result<(), MirrorError> {
+        let bytes = file.len() as u64;
         self.target
-            .put(path, bytes, stream::iter([Ok(text.into())]).boxed())
+            .put(path, bytes, stream::iter([Ok(file)]).boxed())
             .await
     }
 }

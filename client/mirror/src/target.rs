@@ -173,13 +173,13 @@ impl MirrorAddress {
         }
     }
 
-    /// Returns the target with the mirror of a volume, if `given` is a bucket or leads to such a directory. A user may
+    /// Returns the targets with a mirror of a volume, if `given` is a bucket or leads to such directories. A user may
     /// give the target, the directory of the volume in it, or the directory above the target.
-    pub fn find(given: &Path, volume: VolumeId) -> Result<Option<Self>, MirrorError> {
+    pub fn find(given: &Path, volume: VolumeId) -> Result<Vec<Self>, MirrorError> {
         let name = volume_dir(volume);
         let dir = match Self::parse(given)? {
             Self::Directory(dir) => dir,
-            bucket @ Self::Bucket { .. } => return Ok(Some(bucket.above(volume))),
+            bucket @ Self::Bucket { .. } => return Ok(vec![bucket.above(volume)]),
         };
         let above = dir
             .parent()
@@ -191,7 +191,7 @@ impl MirrorAddress {
             .flatten()
             .flatten()
             .take(SEARCHED_DIRECTORIES_MAX);
-        let mut places = above
+        let places = above
             .into_iter()
             .chain([dir])
             .chain(below.map(|entry| entry.path()));
@@ -200,7 +200,9 @@ impl MirrorAddress {
             let states = place.join(&name).join(STATES_DIR);
             place.join(&name).is_dir() && !matches!(states.try_exists(), Ok(false))
         };
-        Ok(places.find(has_mirror).map(Self::Directory))
+        let mut found: Vec<_> = places.filter(has_mirror).collect();
+        found.sort();
+        Ok(found.into_iter().map(Self::Directory).collect())
     }
 }
 

@@ -6,7 +6,7 @@
 //!                          PieceIndex <------------- file contents -------------'
 //! ```
 //!
-//! A [`mirror`] takes the place of the directories and the index, as another source of datafiles.
+//! A [`mirror`] takes the place of the directories and the index, or supplies the datafiles that they lack.
 //!
 //! Invariants:
 //! - Nothing is written to the directories, and no lock is taken. An agent may use them meanwhile.
@@ -97,7 +97,10 @@ pub enum DiskError {
     )]
     EmptyMirror,
     /// The first journal of a state of a mirror is lost.
-    #[error("the names of the files cannot be read, because {0}; try an earlier state")]
+    #[error(
+        "the names of the files cannot be read, because {0}; add another mirror or the disks with --from, or try \
+         an earlier state"
+    )]
     MirrorJournal(String),
     /// A mirror has stopped answering in the middle of an extraction.
     #[error("{0}")]

@@ -3,6 +3,7 @@
 pub use crate::disks::complete::CompleteState;
 pub use crate::disks::index::{DiskDamage, PieceIndex};
 pub use crate::disks::mirror::VolumeMirror;
+pub use crate::disks::mirror::set::MirrorSet;
 pub use crate::disks::remark::StateRemark;
 pub use crate::disks::state::{LabelFacts, WantedState};
 pub use crate::disks::volume::{DiskVolume, EndangeredFiles, VolumeDisks, newest_tail_ms};

@@ -83,6 +83,7 @@ pub(crate) fn below(given: &Path) -> anyhow::Result<Vec<FoundBackend>> {
                 found.push(backend);
                 continue;
             }
+            Ok(None) if is_mirror(&dir) => continue,
             Ok(None) => fs::read_dir(&dir),
             Err(error) => Err(error),
         };
@@ -129,6 +130,23 @@ pub(crate) fn in_all(given: &[PathBuf]) -> anyhow::Result<Vec<FoundBackend>> {
         add_new(&mut all, found);
     }
     Ok(all)
+}
+
+/// Returns the backends in a directory that has a mirror, and therefore need not have any.
+pub(super) fn beside_mirror(dir: &Path) -> Vec<FoundBackend> {
+    below(dir).unwrap_or_else(|error| {
+        crate::output::notice(&format!(
+            "disks beside the mirror may have been missed: {error:#}"
+        ));
+        Vec::new()
+    })
+}
+
+/// A mirror has no backends, and may have a million files.
+fn is_mirror(dir: &Path) -> bool {
+    ["states", "lists", "objects"]
+        .iter()
+        .all(|name| dir.join(name).is_dir())
 }
 
 /// Adds the backends whose directories are not in the list yet.

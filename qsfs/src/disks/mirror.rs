@@ -1,4 +1,4 @@
-//! Opens a state of a mirror, for `qsfs extract` and `qsfs mount --from`.
+//! Chooses and opens a state of the given mirrors, for `qsfs extract` and `qsfs mount --from`.
 
 use super::{DiskState, failure};
 use crate::exit::CommandError;
@@ -8,9 +8,12 @@ use qsfs_link::Limit;
 use qsfs_mirror::internal::{Mirror, MirrorAddress, MirrorPlace, StateFile};
 use qsfs_proto::ErrorKind;
 use qsfs_proto::clock::format_utc;
-use qsfs_recovery::internal::{DiskVolume, VolumeMirror};
+use qsfs_recovery::internal::{
+    DiskError, DiskVolume, MirrorSet, StateRemark, VolumeMirror, WantedState,
+};
 use qsfs_volume::kit::RecoveryKit;
-use std::path::{Path, PathBuf};
+use std::cmp::Reverse;
+use std::path::Path;
 
 /// A mirror that a user has given with `--from`.
 pub(crate) struct GivenMirror {
@@ -19,47 +22,86 @@ pub(crate) struct GivenMirror {
 }
 
 impl GivenMirror {
-    /// Returns the mirror of the kit's volume, if `from` names one.
-    pub(super) fn find(
-        kit: &RecoveryKit,
-        from: &[PathBuf],
-        credentials: Option<&Path>,
-    ) -> anyhow::Result<Option<Self>> {
-        for given in from {
-            let Some(address) =
-                MirrorAddress::find(given, kit.volume_id).map_err(mirror::failure)?
-            else {
-                continue;
-            };
-            if from.len() > 1 {
-                let text = format!(
-                    "{address} has a mirror, which is complete by itself; give it as the only --from"
-                );
-                return Err(CommandError::new(ErrorKind::Usage, text).into());
-            }
-            let place = place_of(address.clone(), credentials)?;
-            return Ok(Some(Self { address, place }));
-        }
-        Ok(None)
-    }
-
-    pub(super) fn open(&self, kit: &RecoveryKit, scratch: &Path) -> anyhow::Result<VolumeMirror> {
-        let mirror = Mirror::new(self.place.clone(), kit.volume_id, Limit::default());
-        Ok(VolumeMirror::new(
-            mirror.map_err(mirror::failure)?,
-            &kit.key,
-            scratch,
-        ))
+    pub(super) fn new(address: MirrorAddress, credentials: Option<&Path>) -> anyhow::Result<Self> {
+        let place = place_of(address.clone(), credentials)?;
+        Ok(Self { address, place })
     }
 }
 
-/// Opens the newest state, or an earlier one.
+/// A state of one of the given mirrors.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct ChosenMirrorState {
+    /// The position of the mirror among the given ones.
+    pub(super) mirror: usize,
+    pub(crate) file: StateFile,
+}
+
+pub(super) fn open_all(given: &[GivenMirror], kit: &RecoveryKit) -> anyhow::Result<MirrorSet> {
+    let mut set = MirrorSet::default();
+    for one in given {
+        let mirror = Mirror::new(one.place.clone(), kit.volume_id, Limit::default());
+        set.add(mirror.map_err(mirror::failure)?, &kit.key);
+    }
+    Ok(set)
+}
+
+/// Opens the newest state of any mirror, or an earlier one. Numbers are those of the first mirror.
 pub(super) async fn open_state(
-    mirror: &VolumeMirror,
+    mirrors: &[VolumeMirror],
     wanted: Option<DiskState>,
     hide_snapshots: bool,
-) -> anyhow::Result<(DiskVolume, StateFile)> {
+) -> anyhow::Result<(DiskVolume, ChosenMirrorState)> {
+    let is_number = matches!(wanted, Some(DiskState::Retained(StateName::Number(_))));
+    let asked = if is_number { &mirrors[..1] } else { mirrors };
+    let mut candidates = Vec::new();
+    let mut refusal = None;
+    for (at, mirror) in asked.iter().enumerate() {
+        let mut states = mirror.states().await.map_err(failure)?;
+        match cut_after(&mut states, wanted) {
+            Ok(last) => {
+                // Times are whole seconds, so the heads decide between states of one second.
+                let (id, epoch) = match asked.len() {
+                    1 => Default::default(),
+                    _ => mirror.head_of(last).await.unwrap_or_default(),
+                };
+                candidates.push((Reverse((last.time_ms, epoch, id)), at, states));
+            }
+            Err(error) => refusal = refusal.or(Some(error)),
+        }
+    }
+    candidates.sort();
+    let mut lost: Option<DiskError> = None;
+    for (_, mirror, states) in candidates {
+        match Box::pin(mirrors[mirror].open_state(&states, hide_snapshots)).await {
+            Ok((mut volume, file)) => {
+                volume
+                    .remarks
+                    .extend(lost.map(|error| StateRemark::ReplayFailed(error.to_string())));
+                return Ok((volume, ChosenMirrorState { mirror, file }));
+            }
+            Err(error) if error.kind() == ErrorKind::DataUnavailable => lost = lost.or(Some(error)),
+            Err(error) => return Err(failure(error)),
+        }
+    }
+    Err(lost
+        .map(failure)
+        .or(refusal)
+        .unwrap_or_else(|| failure(DiskError::EmptyMirror)))
+}
+
+/// Returns the name by which a state of a mirror is found together with disks.
+pub(super) async fn resolve(
+    mirror: &VolumeMirror,
+    wanted: DiskState,
+) -> anyhow::Result<WantedState> {
     let mut states = mirror.states().await.map_err(failure)?;
+    let file = cut_after(&mut states, Some(wanted))?;
+    let (id, epoch) = mirror.head_of(file).await.map_err(failure)?;
+    Ok(WantedState::Journal(id, epoch))
+}
+
+/// Drops the states after the wanted one, and returns that state.
+fn cut_after(states: &mut Vec<StateFile>, wanted: Option<DiskState>) -> anyhow::Result<StateFile> {
     if let Some((wanted, oldest)) = wanted.zip(states.first().copied()) {
         let found = states.iter().rposition(|state| match wanted {
             DiskState::Retained(StateName::Number(number)) => state.number == number,
@@ -77,7 +119,8 @@ pub(super) async fn open_state(
         };
         states.truncate(at + 1);
     }
-    Box::pin(mirror.open_state(&states, hide_snapshots))
-        .await
-        .map_err(failure)
+    states
+        .last()
+        .copied()
+        .ok_or_else(|| failure(DiskError::EmptyMirror))
 }

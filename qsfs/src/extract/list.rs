@@ -101,7 +101,7 @@ pub(super) async fn run(arguments: &ExtractArguments, given: GivenDisks) -> anyh
     print_items("PATH", &files)?;
     print_items("SNAPSHOT", &snapshots)?;
     print_items("STATE", &states)?;
-    match paths.is_some() || disks.given.mirror.is_some() {
+    match paths.is_some() || disks.given.has_only_mirrors() {
         true => Ok(()),
         false => print("\nthe disks may have further states, which --state reaches by a time\n"),
     }

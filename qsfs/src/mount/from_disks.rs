@@ -141,9 +141,9 @@ async fn serve(arguments: &MountArguments) -> anyhow::Result<()> {
     if arguments.require_complete {
         check_complete(&volume, &endangered)?;
     }
-    let lack = match disks.given.mirror {
-        Some(_) => "the mirror lacks parts",
-        None => "the disks lack pieces",
+    let lack = match disks.given.has_only_mirrors() {
+        true => "the mirror lacks parts",
+        false => "the disks lack pieces",
     };
     say(&describe_endangered(&endangered, lack, scratch.path())?);
     if endangered.count > 0 || endangered.affects_snapshots {

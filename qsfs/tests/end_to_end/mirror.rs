@@ -1,6 +1,8 @@
 //! `qsfs mirror` to a directory, and reading that mirror. `bucket` and `servers` have the tests with S3.
 
 mod bucket;
+mod combined;
+mod damage;
 mod mishaps;
 mod proxy;
 mod servers;

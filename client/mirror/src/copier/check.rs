@@ -3,7 +3,7 @@
 //! A listing shows what is missing, but only a download shows damage. A damaged object keeps a mark until it is
 //! repaired or no longer needed, so that later checks find it again.
 
-use super::transfer::TransferOutcome;
+use super::holdings::Holdings;
 use super::{CheckDepth, Copier};
 use crate::error::MirrorError;
 use crate::format::catalog::CopierMark;
@@ -11,13 +11,16 @@ use crate::format::object::MirroredDatafile;
 use crate::format::state::{StateFile, TextHash};
 use futures::future::FutureExt;
 use futures::stream::{self, StreamExt};
-use std::collections::BTreeSet;
+use qsfs_zstor::id::Stream;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The states and lists that are read at the same time.
 const READS_MAX: usize = 8;
 /// A sample ends when it has found so many objects, or so many bytes, intact since the last damaged one.
 const SAMPLE_OBJECTS: u64 = 16;
 const SAMPLE_BYTES: u64 = 128 << 20;
+/// Beside its sample, a check reads the journals and checkpoints of the newest state until it has so many bytes.
+const NAMES_BYTES: u64 = 1 << 30;
 
 /// What states need and the mirror does not have intact.
 #[derive(Debug, Default)]
@@ -25,6 +28,8 @@ pub(super) struct MirrorDamage {
     objects: BTreeSet<MirroredDatafile>,
     lists: Vec<TextHash>,
     states: Vec<StateFile>,
+    /// The number of states of which one file was bad, and was replaced at once.
+    mended_states: u64,
 }
 
 impl MirrorDamage {
@@ -44,12 +49,18 @@ pub(super) struct StateSurvey {
     /// For each object of the holdings, whether it is needed.
     pub(super) is_needed: Vec<bool>,
     pub(super) lists: BTreeSet<TextHash>,
+    /// For each list with missing or damaged objects, these objects.
+    pub(super) gaps: BTreeMap<TextHash, Vec<MirroredDatafile>>,
     pub(super) damage: MirrorDamage,
 }
 
 impl StateSurvey {
-    fn note_needed(&mut self, stored: &[MirroredDatafile], needed: &[MirroredDatafile]) {
+    fn note_needed(&mut self, holdings: &Holdings, needed: &[MirroredDatafile]) {
+        let stored = &holdings.objects;
         for object in needed {
+            if let Ok(at) = stored.binary_search(&object.twin()) {
+                self.is_needed[at] = !holdings.is_superseded(object.twin());
+            }
             match stored.binary_search(object) {
                 Ok(at) => self.is_needed[at] = true,
                 Err(_) => drop(self.damage.objects.insert(*object)),
@@ -61,9 +72,10 @@ impl StateSurvey {
 impl Copier {
     /// Reads these states and their lists.
     pub(super) async fn survey(&self, files: Vec<StateFile>) -> Result<StateSurvey, MirrorError> {
-        let stored = &self.holdings.objects;
+        let holdings = &self.holdings;
         let mut survey = StateSurvey {
-            is_needed: vec![false; stored.len()],
+            is_needed: vec![false; holdings.objects.len()],
+            gaps: BTreeMap::new(),
             lists: BTreeSet::new(),
             damage: MirrorDamage::default(),
         };
@@ -76,7 +88,7 @@ impl Copier {
         while let Some((file, state)) = states.next().await {
             match state {
                 Ok(state) => {
-                    survey.note_needed(stored, &state.journals);
+                    survey.note_needed(holdings, &state.journals);
                     survey
                         .lists
                         .extend(state.lists.iter().map(|list| list.hash));
@@ -93,7 +105,12 @@ impl Copier {
             .boxed();
         while let Some((hash, list)) = lists.next().await {
             match list {
-                Ok(list) => survey.note_needed(stored, &list),
+                Ok(list) => {
+                    survey.note_needed(holdings, &list);
+                    for object in list.into_iter().filter(|object| !holdings.has(object)) {
+                        survey.gaps.entry(hash).or_default().push(object);
+                    }
+                }
                 Err(error) if error.is_loss() => survey.damage.lists.push(hash),
                 Err(error) => return Err(error),
             }
@@ -101,15 +118,18 @@ impl Copier {
         Ok(survey)
     }
 
-    /// Whether the listing has all that the newest state needs.
+    /// Whether the listing has all that the newest state needs, and none of that is marked as damaged.
     pub(super) async fn is_newest_complete(&self) -> Result<bool, MirrorError> {
         let survey = self
             .survey(self.holdings.catalog.newest().into_iter().collect())
             .await?;
-        Ok(survey.damage.count() == 0)
+        let mut objects = self.holdings.objects.iter().zip(survey.is_needed);
+        let is_suspect =
+            objects.any(|(object, is_needed)| is_needed && self.holdings.is_suspect(*object));
+        Ok(survey.damage.count() == 0 && !is_suspect)
     }
 
-    /// Checks all states, and uploads the lost objects that the cluster still has. The next pass writes lost lists.
+    /// Checks all states, and uploads the lost objects of which there is a copy. The next pass writes lost lists.
     pub(super) async fn check(&mut self) -> Result<MirrorDamage, MirrorError> {
         let mut survey = self
             .survey(self.holdings.catalog.states.keys().copied().collect())
@@ -119,9 +139,10 @@ impl Copier {
             survey.is_needed.fill(true);
         }
         let rotten = self.find_rot(&survey.is_needed).await?;
-        self.holdings
-            .objects
-            .retain(|object| !rotten.contains(object));
+        self.holdings.rotten.clone_from(&rotten);
+        for state in self.lasting_states() {
+            damage.mended_states += u64::from(self.mend_state(state).await?);
+        }
         damage.objects.extend(&rotten);
         if damage.count() == 0 {
             return Ok(damage);
@@ -130,12 +151,13 @@ impl Copier {
         if !self.mirror.catalog().await?.is_like(&self.holdings.catalog) {
             damage = MirrorDamage {
                 objects: rotten.clone(),
+                mended_states: damage.mended_states,
                 ..MirrorDamage::default()
             };
         }
         tracing::warn!(
             files = damage.count(),
-            "the mirror has lost files, or they are damaged"
+            "the mirror has lost files or has never received them, or they are damaged"
         );
         self.reporter
             .change(|report| report.lost_objects = damage.count());
@@ -150,12 +172,8 @@ impl Copier {
         {
             self.holdings.newest = None;
         }
-        let mut outcome = TransferOutcome::default();
-        let ended = self
-            .copy_all(&mut damage.objects.clone().into_iter(), &mut outcome)
-            .await;
-        self.note_copied(outcome.copied);
-        ended?;
+        self.copy_available(damage.objects.iter().copied().collect())
+            .await?;
         let repaired: Vec<_> = rotten
             .into_iter()
             .filter(|object| self.holdings.has(object))
@@ -166,14 +184,20 @@ impl Copier {
         Ok(damage)
     }
 
-    /// Downloads the objects with a mark, and a sample of the others or all of them. Returns the damaged ones.
+    /// Downloads the objects with a mark, those with the newest names, and a sample of the others or all of them.
+    /// Returns the damaged ones.
     async fn find_rot(
         &mut self,
         is_needed: &[bool],
     ) -> Result<BTreeSet<MirroredDatafile>, MirrorError> {
         let depth = self.options.check.unwrap_or(CheckDepth::Sample);
         let objects = &self.holdings.objects;
-        let marks = &self.holdings.catalog.marks;
+        let journals = self
+            .holdings
+            .newest
+            .as_ref()
+            .map_or(&[][..], |state| &state.journals);
+        let mut names_bytes = 0;
         let mut rotten = BTreeSet::new();
         let mut checked_bytes = 0;
         let mut intact_objects = 0;
@@ -188,33 +212,54 @@ impl Copier {
         for _ in 0..objects.len() {
             at = (at + step) % objects.len();
             let object = objects[at];
-            let mark = CopierMark::Damaged(object);
+            let is_suspect = self.holdings.is_suspect(object);
+            let has_names =
+                names_bytes < NAMES_BYTES && journals.binary_search(&object.original()).is_ok();
             let is_wanted = depth == CheckDepth::All
                 || (intact_objects < SAMPLE_OBJECTS && intact_bytes < SAMPLE_BYTES);
-            if !is_needed[at] || !(is_wanted || marks.contains_key(&mark)) {
+            if !is_needed[at] || !(is_wanted || is_suspect || has_names) {
                 continue;
             }
             checked_bytes += object.bytes();
-            if self.mirror.is_intact(object).await? {
-                intact_objects += 1;
-                intact_bytes += object.bytes();
-                if marks.contains_key(&mark) {
-                    self.remove_mark(mark).await?;
+            if self.is_intact(object).await? {
+                if has_names {
+                    names_bytes += object.bytes();
+                } else {
+                    intact_objects += 1;
+                    intact_bytes += object.bytes();
+                }
+                if is_suspect {
+                    self.remove_mark(CopierMark::Damaged(object)).await?;
                 }
             } else {
                 intact_objects = 0;
                 intact_bytes = 0;
                 rotten.insert(object);
-                self.mirror
-                    .put_text(
-                        &mark.path(),
-                        "A check has found this object damaged.\n".to_owned(),
-                    )
-                    .await?;
+                self.mark_damaged(object).await?;
             }
         }
         self.summary.checked_bytes = Some(checked_bytes);
         Ok(rotten)
+    }
+
+    /// Some servers fail every request for a damaged file. That is no outage if they deliver its other copy.
+    async fn is_intact(&self, object: MirroredDatafile) -> Result<bool, MirrorError> {
+        match self.mirror.is_intact(object).await {
+            Err(_)
+                if object.stream() == Stream::Meta
+                    && self.mirror.is_intact(object.twin()).await? =>
+            {
+                Ok(false)
+            }
+            other => other,
+        }
+    }
+
+    pub(super) async fn mark_damaged(&self, object: MirroredDatafile) -> Result<(), MirrorError> {
+        let text = "A check has found this object damaged.\n".to_owned();
+        self.mirror
+            .put_text(&CopierMark::Damaged(object).path(), text)
+            .await
     }
 
     /// Reports what a check has found, and how much of that was repaired since.
@@ -228,11 +273,16 @@ impl Copier {
             .iter()
             .filter(|hash| self.holdings.lists.contains(hash));
         let repaired = (objects.count() + lists.count()) as u64;
+        let new_gaps = self
+            .left_out
+            .keys()
+            .filter(|object| !damage.objects.contains(object))
+            .count() as u64;
         self.options.check = None;
         self.reporter.change(|report| {
             report.checked_ms = self.source.metad.clock().now_ms();
-            report.lost_objects = damage.count() - repaired;
-            report.repaired_objects = repaired;
+            report.lost_objects = damage.count() - repaired + new_gaps;
+            report.repaired_objects = repaired + damage.mended_states;
         });
     }
 }

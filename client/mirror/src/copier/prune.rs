@@ -8,6 +8,7 @@ use super::publish::PlacedMark;
 use super::{CheckDepth, Copier};
 use crate::error::MirrorError;
 use crate::format::catalog::{CopierMark, ExpiredStates};
+use crate::format::state::{StateCopy, StateFile};
 use futures::future::FutureExt;
 use futures::stream::{self, StreamExt};
 use qsfs_proto::clock::millis;
@@ -74,7 +75,7 @@ impl Copier {
         self.summary.freed_bytes > 0
     }
 
-    fn expired_after(&self, keep: Duration) -> ExpiredStates {
+    pub(super) fn expired_after(&self, keep: Duration) -> ExpiredStates {
         let Some(time) = self.source.metad.clock().heard_witnessed() else {
             return ExpiredStates::default();
         };
@@ -101,11 +102,14 @@ impl Copier {
         if !is_due {
             return Ok(());
         }
+        self.before_gaps = self.states_before_gaps(&expired.deletable).await?;
+        self.summary.states_before_gaps = self.before_gaps.len() as u64;
         let pruned = async {
             for state in expired.deletable {
-                self.mirror.target.delete(&state.path()).await?;
-                self.holdings.catalog.states.remove(&state);
-                self.summary.expired_states += 1;
+                if !self.before_gaps.contains(&state) {
+                    self.delete_state(state).await?;
+                    self.summary.expired_states += 1;
+                }
             }
             while self.sweep().await? {}
             Ok::<_, MirrorError>(())
@@ -127,6 +131,16 @@ impl Copier {
         Ok(())
     }
 
+    /// The spare goes first, so that an interruption does not look like the loss of the original.
+    pub(super) async fn delete_state(&mut self, state: StateFile) -> Result<(), MirrorError> {
+        for copy in [StateCopy::Spare, StateCopy::Original] {
+            self.mirror.target.delete(&copy.path(state)).await?;
+            self.holdings.catalog.copies.remove(&(state, copy));
+        }
+        self.holdings.catalog.states.remove(&state);
+        Ok(())
+    }
+
     /// Returns the paths and sizes of the first files that no state needs, nor the one that is being copied.
     async fn garbage(&self) -> Result<Vec<(String, u64)>, MirrorError> {
         let survey = self
@@ -135,14 +149,12 @@ impl Copier {
         if survey.damage.hides_objects() {
             return Ok(Vec::new());
         }
-        let objects =
-            self.holdings
-                .objects
-                .iter()
-                .zip(&survey.is_needed)
-                .filter(|(object, is_needed)| {
-                    !**is_needed && self.inventory.datafiles.binary_search(object).is_err()
-                });
+        let objects = self
+            .holdings
+            .objects
+            .iter()
+            .zip(&survey.is_needed)
+            .filter(|(object, is_needed)| !**is_needed && !self.is_in_inventory(**object));
         let objects = objects.map(|(object, _)| (object.path(), object.bytes()));
         let lists = self
             .holdings
@@ -190,7 +202,7 @@ impl Copier {
         self.mirror.target.delete(&mark.path()).await?;
         self.look().await?;
         let is_stale = |old: &CopierMark| match old {
-            CopierMark::Damaged(object) => !self.holdings.has(object),
+            CopierMark::Damaged(object) => !self.holdings.has_file(object),
             _ => !catalog.is_live(*old, placed.target_ms),
         };
         let stale: Vec<_> = catalog.marks.keys().copied().filter(is_stale).collect();

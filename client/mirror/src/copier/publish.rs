@@ -8,7 +8,8 @@ use super::Copier;
 use crate::error::MirrorError;
 use crate::format::catalog::{Catalog, CopierMark, MARK_LIFE_MS};
 use crate::format::object::MirroredDatafile;
-use crate::format::state::{DatafileList, MirrorState, StateFile, TextHash, lists_of};
+use crate::format::state::{DatafileList, MirrorState, StateCopy, StateFile, TextHash, lists_of};
+use bytes::Bytes;
 use qsfs_proto::clock::{millis, now_ms};
 use std::time::Duration;
 use tokio::time::Instant;
@@ -74,7 +75,7 @@ impl Copier {
                 .inventory
                 .datafiles
                 .iter()
-                .all(|datafile| self.holdings.has(datafile))
+                .all(|datafile| self.holdings.has(datafile) || self.left_out.contains_key(datafile))
             {
                 return Ok(false);
             }
@@ -101,11 +102,16 @@ impl Copier {
             .await?;
         let may_write = self.may_write(&state, &placed).await;
         if matches!(may_write, Ok(true)) {
-            let path = file.path();
-            let writing =
-                tokio::time::timeout(placed.time_left(), self.mirror.put_text(&path, text));
-            writing.await.map_err(|_| MirrorError::Outrun)??;
-            self.holdings.catalog.states.insert(file, placed.target_ms);
+            let text = Bytes::from(text);
+            for copy in StateCopy::BOTH {
+                let writing = self.mirror.put_state_copy(file, copy, text.clone());
+                tokio::time::timeout(placed.time_left(), writing)
+                    .await
+                    .map_err(|_| MirrorError::Outrun)??;
+                self.holdings
+                    .catalog
+                    .add(&copy.path(file), placed.target_ms);
+            }
             self.holdings.newest = Some(state);
             self.summary.is_new = true;
         }
@@ -168,13 +174,22 @@ impl Copier {
         Ok(!placed.time_left().is_zero())
     }
 
+    /// Whether the state of the inventory needs this original or spare.
+    pub(super) fn is_in_inventory(&self, object: MirroredDatafile) -> bool {
+        self.inventory
+            .datafiles
+            .binary_search(&object.original())
+            .is_ok()
+            && !self.holdings.is_superseded(object)
+    }
+
     /// Whether the state of the inventory needs the file at this path. A damaged path may stand for any file.
     fn needs(&self, state: &MirrorState, path: &str) -> bool {
         match (
             MirroredDatafile::parse_path(path),
             TextHash::parse_list_path(path),
         ) {
-            (Some(object), _) => self.inventory.datafiles.binary_search(&object).is_ok(),
+            (Some(object), _) => self.is_in_inventory(object),
             (_, Some(hash)) => state.lists.iter().any(|list| list.hash == hash),
             (None, None) => true,
         }

@@ -1,13 +1,15 @@
 //! Uploads datafiles, within a limit of memory.
 
 use super::Copier;
-use super::source::{contents, unreadable};
+use super::gaps::LostDatafiles;
+use super::source::contents;
 use crate::error::MirrorError;
 use crate::format::object::MirroredDatafile;
 use crate::target::PART_BYTES;
 use futures::future::FutureExt;
 use futures::stream::{self, StreamExt};
 use qsfs_proto::clock::millis;
+use qsfs_zstor::id::Stream;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
@@ -22,10 +24,11 @@ const UNREADABLE_IN_A_ROW_MAX: u64 = 64;
 
 /// What has become of the datafiles of one pass.
 #[derive(Debug, Default)]
-pub(super) struct TransferOutcome {
-    pub(super) copied: Vec<MirroredDatafile>,
+struct TransferOutcome {
+    copied: Vec<MirroredDatafile>,
     /// The number of datafiles that the cluster no longer has.
     gone: u64,
+    lost: LostDatafiles,
     /// Set if datafiles of the present cannot be read.
     unreadable: Option<MirrorError>,
 }
@@ -46,9 +49,15 @@ impl Copier {
         let missing = all
             .iter()
             .copied()
+            .flat_map(MirroredDatafile::copies)
             .filter(|datafile| !self.holdings.has(datafile));
         self.reporter.change(|report| {
-            report.state_bytes = all.iter().map(|datafile| datafile.bytes()).sum();
+            report.state_bytes = all
+                .iter()
+                .copied()
+                .flat_map(MirroredDatafile::copies)
+                .map(MirroredDatafile::bytes)
+                .sum();
             report.left_bytes = missing.clone().map(MirroredDatafile::bytes).sum();
         });
         let mut outcome = TransferOutcome::default();
@@ -56,17 +65,38 @@ impl Copier {
         let ended = self.copy_all(&mut missing.rev(), &mut outcome).await;
         self.note_copied(outcome.copied);
         ended?;
-        outcome.unreadable.map_or(Ok(outcome.gone == 0), Err)
+        if let Some(error) = outcome.unreadable {
+            return Err(error);
+        }
+        self.leave_out(outcome.lost).await?;
+        Ok(outcome.gone == 0)
     }
 
-    pub(super) fn note_copied(&mut self, copied: Vec<MirroredDatafile>) {
-        self.summary.copied_objects += copied.len() as u64;
-        self.summary.copied_bytes += copied.iter().map(|datafile| datafile.bytes()).sum::<u64>();
+    /// Uploads those of these objects that can be had.
+    pub(super) async fn copy_available(
+        &mut self,
+        objects: Vec<MirroredDatafile>,
+    ) -> Result<(), MirrorError> {
+        let mut outcome = TransferOutcome::default();
+        let ended = self.copy_all(&mut objects.into_iter(), &mut outcome).await;
+        self.note_copied(outcome.copied);
+        ended
+    }
+
+    fn note_copied(&mut self, copied: Vec<MirroredDatafile>) {
+        for object in &copied {
+            if object.is_spare() {
+                self.summary.spare_bytes += object.bytes();
+            } else {
+                self.summary.copied_objects += 1;
+                self.summary.copied_bytes += object.bytes();
+            }
+        }
         self.holdings.add(copied);
     }
 
     /// Fails only if the target or the metadata service does.
-    pub(super) async fn copy_all(
+    async fn copy_all(
         &self,
         datafiles: &mut (dyn Iterator<Item = MirroredDatafile> + Send),
         outcome: &mut TransferOutcome,
@@ -99,7 +129,11 @@ impl Copier {
                     unreadable_in_a_row = 0;
                 }
                 Ok(false) => outcome.gone += 1,
-                Err(error @ MirrorError::Unreadable { .. }) => {
+                Err(MirrorError::Lost { offset, .. }) if datafile.stream() == Stream::Data => {
+                    outcome.lost.insert(datafile, offset);
+                    continue;
+                }
+                Err(error @ (MirrorError::Unreadable { .. } | MirrorError::Lost { .. })) => {
                     outcome.note_unreadable(error);
                     unreadable_in_a_row += 1;
                     if unreadable_in_a_row >= UNREADABLE_IN_A_ROW_MAX {
@@ -115,7 +149,9 @@ impl Copier {
                 report.stored_bytes += stored_bytes;
                 report.bytes_per_s =
                     copied_bytes.saturating_mul(1_000) / millis(began.elapsed()).max(1);
-                report.problem.clear();
+                if self.left_out.is_empty() {
+                    report.problem.clear();
+                }
             });
         }
         self.source.disconnect().await;
@@ -124,24 +160,49 @@ impl Copier {
 
     /// Uploads one datafile. Returns false if the cluster no longer has it.
     async fn copy(&self, datafile: MirroredDatafile) -> Result<bool, MirrorError> {
+        let copied = self.copy_from_cluster(datafile).await;
+        let is_unavailable = matches!(
+            copied,
+            Ok(false) | Err(MirrorError::Unreadable { .. } | MirrorError::Lost { .. })
+        );
+        if is_unavailable && self.copy_from_twin(datafile).await? {
+            return Ok(true);
+        }
+        copied
+    }
+
+    async fn copy_from_cluster(&self, datafile: MirroredDatafile) -> Result<bool, MirrorError> {
+        let lost = || MirrorError::Lost {
+            datafile: datafile.id,
+            offset: 0,
+        };
         let mut avoided = Vec::new();
         let mut failed = None;
-        let path = datafile.path();
         loop {
             let Some((record, is_released)) = self.source.record(datafile).await? else {
                 return Ok(false);
             };
             let clients = self.source.clients(failed.as_ref()).await?;
-            let file = contents(&clients, &record, &avoided)?;
-            let error = match self.mirror.target.put(&path, datafile.bytes(), file).await {
+            if clients.lacks_backends(&record) {
+                return if is_released { Ok(false) } else { Err(lost()) };
+            }
+            // Every round tries a lost datafile again, which should cost one piece as long as that piece is lost.
+            if let Some(&offset) = self.left_out.get(&datafile).filter(|_| !is_released)
+                && let Err(error @ MirrorError::Lost { .. }) =
+                    clients.read(&record, offset..offset + 1, &avoided).await
+            {
+                return Err(error);
+            }
+            let file = contents(&clients, datafile, &record, &avoided)?;
+            let error = match self.mirror.put_object(datafile, file).await {
                 Ok(()) => return Ok(true),
                 Err(MirrorError::WrongShard(shard)) if !avoided.contains(&shard) => {
                     tracing::warn!(%datafile, shard, "a backend has returned a shard that differs from its record");
                     avoided.push(shard);
                     continue;
                 }
-                Err(error @ MirrorError::WrongShard(_)) => unreadable(&record, &error),
-                Err(error @ MirrorError::Unreadable { .. }) => error,
+                Err(MirrorError::WrongShard(_)) => lost(),
+                Err(error @ (MirrorError::Unreadable { .. } | MirrorError::Lost { .. })) => error,
                 Err(error) => return Err(error),
             };
             if is_released {

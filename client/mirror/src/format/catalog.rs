@@ -2,10 +2,10 @@
 
 use super::STATES_DIR;
 use super::object::MirroredDatafile;
-use super::state::StateFile;
+use super::state::{StateCopy, StateFile};
 use crate::target::TargetClock;
 use qsfs_proto::internal::WitnessedTime;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// A mark of this age belongs to a copier that has ended, or that no longer acts on it.
 pub(crate) const MARK_LIFE_MS: u64 = 3_600_000;
@@ -57,7 +57,9 @@ impl CopierMark {
 /// The states and marks, each with the time at which the target has stored it, by the target's clock.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Catalog {
+    /// The states of which at least one file exists.
     pub(crate) states: BTreeMap<StateFile, u64>,
+    pub(crate) copies: BTreeSet<(StateFile, StateCopy)>,
     pub(crate) marks: BTreeMap<CopierMark, u64>,
 }
 
@@ -76,10 +78,37 @@ impl Catalog {
             .strip_prefix(STATES_DIR)
             .and_then(|rest| rest.strip_prefix('/'));
         let name = name.unwrap_or_default();
-        if let Some(state) = StateFile::parse(name) {
-            self.states.insert(state, stored_ms);
+        if let Some((state, copy)) = StateCopy::parse(name) {
+            self.copies.insert((state, copy));
+            // A spare may have been added much later.
+            if copy == StateCopy::Original || !self.states.contains_key(&state) {
+                self.states.insert(state, stored_ms);
+            }
         } else if let Some(mark) = CopierMark::parse(name).filter(|mark| mark.path() == path) {
             self.marks.insert(mark, stored_ms);
+        }
+    }
+
+    pub(crate) fn has(&self, state: StateFile, copy: StateCopy) -> bool {
+        self.copies.contains(&(state, copy))
+    }
+
+    /// Returns the states that look as if a copier that knows no spares has pruned them: the originals are gone from
+    /// the oldest state on, a later state has its original, and there was a sweep.
+    pub(crate) fn maybe_pruned(&self) -> Vec<StateFile> {
+        let is_whole = |state: &StateFile| self.has(*state, StateCopy::Original);
+        let was_swept = self
+            .marks
+            .keys()
+            .any(|mark| matches!(mark, CopierMark::Sweep(_) | CopierMark::Swept(_)));
+        let states = self
+            .states
+            .keys()
+            .copied()
+            .filter(|state| !self.is_held(state));
+        match was_swept && states.clone().any(|state| is_whole(&state)) {
+            true => states.take_while(|state| !is_whole(state)).collect(),
+            false => Vec::new(),
         }
     }
 

@@ -3,8 +3,9 @@
 //! A list ends where the id of a datafile says so. A change of the volume therefore changes only the lists around it,
 //! and all other lists are shared with the earlier states. No state depends on another one.
 
-use super::object::MirroredDatafile;
+use super::object::{MirroredDatafile, inverted};
 use super::{LISTS_DIR, STATES_DIR};
+use bytes::Bytes;
 use chrono::{DateTime, NaiveDateTime};
 use qsfs_proto::api::Volume;
 use qsfs_zstor::id::{DatafileId, Stream};
@@ -12,6 +13,7 @@ use std::fmt::{self, Write as _};
 
 const STATE_VERSION: u32 = 1;
 const HEADING: &str = "QSFS mirror state, version ";
+const SPARE_PREFIX: &str = "spare-";
 const TIME_PATTERN: &str = "%Y%m%dT%H%M%SZ";
 /// Maximum number of datafiles in a list. The average is 1,024.
 const LIST_DATAFILES_MAX: usize = 8_192;
@@ -76,6 +78,39 @@ impl StateFile {
 
     pub(crate) fn path(&self) -> String {
         format!("{STATES_DIR}/{self}")
+    }
+}
+
+/// One of the two files of a state.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum StateCopy {
+    Original,
+    Spare,
+}
+
+impl StateCopy {
+    pub(crate) const BOTH: [Self; 2] = [Self::Original, Self::Spare];
+
+    pub(crate) fn path(self, state: StateFile) -> String {
+        match self {
+            Self::Original => state.path(),
+            Self::Spare => format!("{STATES_DIR}/{SPARE_PREFIX}{state}"),
+        }
+    }
+
+    pub(crate) fn parse(name: &str) -> Option<(StateFile, Self)> {
+        Some(match name.strip_prefix(SPARE_PREFIX) {
+            Some(rest) => (StateFile::parse(rest)?, Self::Spare),
+            None => (StateFile::parse(name)?, Self::Original),
+        })
+    }
+
+    /// Turns the text of a state into the bytes of this file, or back.
+    pub(crate) fn convert(self, bytes: Bytes) -> Bytes {
+        match self {
+            Self::Original => bytes,
+            Self::Spare => inverted(&bytes),
+        }
     }
 }
 

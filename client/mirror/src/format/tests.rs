@@ -4,7 +4,7 @@
 
 use super::catalog::{Catalog, CopierMark, ExpiredStates, MARK_LIFE_MS};
 use super::object::MirroredDatafile;
-use super::state::{MirrorState, StateFile, TextHash, lists_of, parse_list};
+use super::state::{MirrorState, StateCopy, StateFile, TextHash, lists_of, parse_list};
 use crate::target::TargetClock::{Independent, MayBeShared};
 use proptest::prelude::{ProptestConfig, any, proptest};
 use proptest::test_runner::RngSeed;
@@ -54,6 +54,33 @@ fn the_names_are_those_of_the_manual() {
     let name = "states/00000007-20241004T000000Z-1048576-af1349b9f5f9a1a6a0404dea36dcc949";
     assert_eq!(state(7, 0, 1).path(), name);
     assert_eq!(size_of::<MirroredDatafile>(), 24);
+}
+
+#[test]
+fn spares_have_the_names_of_the_manual() {
+    let meta = MirroredDatafile::new(Stream::Meta, DatafileId(0x101), Epoch(3), 4_711);
+    for (original, path) in [
+        (meta, "objects/81/spare-0000000000000101-3-4711"),
+        (data(0xf8), "objects/78/partial-00000000000000f8-3-67129496"),
+    ] {
+        assert_eq!(MirroredDatafile::parse_path(path), Some(original.twin()));
+        assert_eq!(original.twin().original(), original);
+    }
+    assert_eq!(meta.twin().convert(vec![0x0f].into()), vec![0xf0]);
+}
+
+#[test]
+fn a_late_spare_delays_no_expiry_and_only_the_oldest_spares_can_be_left_over() {
+    let states = [1, 2, 3, 4].map(|number| state(number, number, 9));
+    let mut catalog = catalog_of(&states[1..2]);
+    for state in states {
+        catalog.add(&StateCopy::Spare.path(state), START_MS + 39 * DAY_MS);
+    }
+    assert_eq!(catalog.newest(), Some(states[3]));
+    assert_eq!(deletable(&catalog, 40), [1]);
+    assert_eq!(catalog.maybe_pruned(), []);
+    catalog.add(&CopierMark::Swept(7).path(), START_MS);
+    assert_eq!(catalog.maybe_pruned(), states[..1]);
 }
 
 #[test]

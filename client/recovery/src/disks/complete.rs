@@ -164,11 +164,11 @@ impl EarlierStates {
         let head = self.chain.last().map(|head| (head.id, head.epoch));
         let volume = replay_chain(&self.scratch, self.search.files(&self.chain))?.finish(
             |uses| {
-                Box::new(StripeSource::new(
+                self.search.mirrors.behind(Box::new(StripeSource::new(
                     &self.index,
                     (self.volume, &self.key),
                     uses,
-                ))
+                )))
             },
             head.unwrap_or_default(),
             Vec::new(),

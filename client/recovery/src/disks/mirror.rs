@@ -1,12 +1,15 @@
 //! Opens a state of a mirror. The state names its datafiles, so no search is needed, and only the lists and the ranges
 //! that a read needs are downloaded.
 
+pub(crate) mod set;
+
 use super::DiskError;
 use super::contents::{CountedUses, DatafileSource};
 use super::remark::StateRemark;
 use super::volume::{DiskVolume, replay_chain};
+use crate::fsck::COUNTED_ID_MAX;
 use crate::salvage::chain::MetaSpan;
-use crate::salvage::meta_file::{self, UnusableMeta};
+use crate::salvage::meta_file::{self, FetchedMeta, UnusableMeta};
 use crate::scratch_table::ScratchError;
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -16,12 +19,14 @@ use parking_lot::Mutex;
 use qsfs_mirror::internal::{Mirror, MirrorError, MirrorState, MirroredDatafile, StateFile};
 use qsfs_volume::recover::replay::MetaDatafile;
 use qsfs_zstor::codec::{ChunkOpener, ObjectError, ObjectHeader, ObjectIds};
-use qsfs_zstor::id::{DatafileId, Salt, Stream};
+use qsfs_zstor::id::{DatafileId, Epoch, Salt, Stream};
 use qsfs_zstor::key::VolumeKey;
+use set::MirrorSet;
+use std::cmp::Reverse;
 use std::collections::VecDeque;
 use std::io::Write as _;
 use std::ops::Range;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::OnceCell;
@@ -37,9 +42,18 @@ const CACHED_MAX: usize = 64;
 const OUTAGE_PAUSE: Duration = Duration::from_secs(30);
 
 /// A mirror with the key of its volume.
-pub struct VolumeMirror {
-    mirror: Arc<Mirror>,
+struct MirrorReader {
+    mirror: Mirror,
     key: VolumeKey,
+    /// All objects. They are listed only if a state does not lead to a datafile, or to say which files are incomplete.
+    stored: OnceCell<Vec<MirroredDatafile>>,
+}
+
+/// A mirror whose states can be opened.
+pub struct VolumeMirror {
+    reader: Arc<MirrorReader>,
+    /// The mirrors that supply what this one has lost.
+    others: MirrorSet,
     scratch: PathBuf,
 }
 
@@ -168,25 +182,26 @@ impl<K: PartialEq, V> RecentValues<K, V> {
 
 /// The datafiles with the file contents of one state.
 struct MirrorSource {
-    mirror: Arc<Mirror>,
-    key: VolumeKey,
+    reader: Arc<MirrorReader>,
+    /// It is empty if the state comes from another source.
     state: MirrorState,
     /// By their position in the state. `None` stands for a lost list.
     lists: RecentValues<usize, Option<Vec<MirroredDatafile>>>,
     /// An error says why the object is lost.
     objects: RecentValues<DatafileId, Result<OpenObject, String>>,
-    /// All objects of the mirror. They are listed only to replace a lost list, or to say which files are incomplete.
-    stored: OnceCell<Vec<MirroredDatafile>>,
     outage: Mutex<Option<(Instant, String)>>,
+}
+
+fn with_id(sorted: &[MirroredDatafile], id: DatafileId) -> impl Iterator<Item = &MirroredDatafile> {
+    sorted[sorted.partition_point(|one| one.id < id)..]
+        .iter()
+        .take_while(move |one| one.id == id)
 }
 
 /// Returns the datafile with file contents that has this id. Of several, the one of the latest epoch is taken.
 fn find_in(sorted: &[MirroredDatafile], id: DatafileId) -> Option<MirroredDatafile> {
-    let same_id = sorted[sorted.partition_point(|one| one.id < id)..]
-        .iter()
-        .take_while(|one| one.id == id);
-    same_id
-        .filter(|one| one.stream() == Stream::Data)
+    with_id(sorted, id)
+        .filter(|one| one.stream() == Stream::Data && !one.is_partial())
         .last()
         .copied()
 }
@@ -200,10 +215,14 @@ fn unless_outage<T>(outcome: Result<T, MirrorError>) -> Result<Result<T, String>
 }
 
 impl MirrorSource {
-    async fn stored(&self) -> Result<&Vec<MirroredDatafile>, MirrorError> {
-        self.stored
-            .get_or_try_init(|| self.mirror.objects().boxed())
-            .await
+    fn new(reader: &Arc<MirrorReader>, state: MirrorState) -> Self {
+        Self {
+            reader: Arc::clone(reader),
+            state,
+            lists: RecentValues::new(),
+            objects: RecentValues::new(),
+            outage: Mutex::default(),
+        }
     }
 
     async fn open(&self, id: DatafileId) -> Result<Result<OpenObject, String>, MirrorError> {
@@ -217,19 +236,42 @@ impl MirrorSource {
             let cell = self.lists.cell(at);
             let read = || {
                 async move {
-                    unless_outage(self.mirror.read_list(self.state.lists[at]).await).map(Result::ok)
+                    unless_outage(self.reader.mirror.read_list(self.state.lists[at]).await)
+                        .map(Result::ok)
                 }
                 .boxed()
             };
             name = match cell.get_or_try_init(read).await? {
                 Some(list) => find_in(list, id),
-                None => find_in(self.stored().await?, id),
+                None => find_in(self.reader.stored().await?, id),
             };
         }
-        match name {
-            Some(name) => unless_outage(OpenObject::open(&self.mirror, &self.key, name).await),
-            None => Ok(Err("this state of the mirror does not have it".to_owned())),
+        let MirrorReader { mirror, key, .. } = &*self.reader;
+        let named = match name {
+            Some(name) => unless_outage(OpenObject::open(mirror, key, name).await)?,
+            None => Err("this state of the mirror does not have it".to_owned()),
+        };
+        if named.is_ok() {
+            return Ok(named);
         }
+        // The mirror may have a part of the datafile, or one that a later writer has stored again. A counted id may
+        // have other contents in another epoch.
+        let fits = |other: &MirroredDatafile| {
+            other.stream() == Stream::Data
+                && Some(*other) != name
+                && (id > COUNTED_ID_MAX || Some(other.twin()) == name)
+        };
+        let mut others: Vec<_> = with_id(self.reader.stored().await?, id)
+            .copied()
+            .filter(fits)
+            .collect();
+        others.sort_by_key(|other| (other.is_partial(), Reverse(other.bytes())));
+        for other in others {
+            if let Ok(object) = unless_outage(OpenObject::open(mirror, key, other).await)? {
+                return Ok(Ok(object));
+            }
+        }
+        Ok(named)
     }
 
     async fn try_read(
@@ -239,7 +281,7 @@ impl MirrorSource {
     ) -> Result<Result<Bytes, String>, MirrorError> {
         let cell = self.objects.cell(id);
         match cell.get_or_try_init(|| self.open(id).boxed()).await? {
-            Ok(object) => unless_outage(object.read(&self.mirror, range).await),
+            Ok(object) => unless_outage(object.read(&self.reader.mirror, range).await),
             Err(reason) => Ok(Err(reason.clone())),
         }
     }
@@ -265,15 +307,17 @@ impl DatafileSource for MirrorSource {
     }
 
     async fn list_stored(&self) -> Result<(), DiskError> {
-        Ok(self.stored().await.map(drop)?)
+        Ok(self.reader.stored().await.map(drop)?)
     }
 
     fn stored_bytes(&self, datafile: DatafileId) -> Result<u64, ScratchError> {
+        let is_usable = datafile > COUNTED_ID_MAX || !self.state.journals.is_empty();
         let is_stored = self
+            .reader
             .stored
             .get()
             .is_none_or(|stored| find_in(stored, datafile).is_some());
-        Ok(if is_stored { u64::MAX } else { 0 })
+        Ok(if is_usable && is_stored { u64::MAX } else { 0 })
     }
 
     fn outage(&self) -> Option<String> {
@@ -285,18 +329,19 @@ impl DatafileSource for MirrorSource {
 type JournalFault = (UnusableMeta, String);
 
 impl VolumeMirror {
-    /// `scratch` must be an empty private directory, and must exist for as long as an opened state is used.
-    pub fn new(mirror: Mirror, key: &VolumeKey, scratch: &Path) -> Self {
-        Self {
-            mirror: Arc::new(mirror),
-            key: key.clone(),
-            scratch: scratch.to_owned(),
-        }
+    /// Returns the newest journal of a state, and the epoch of its writer.
+    pub async fn head_of(&self, file: StateFile) -> Result<(DatafileId, Epoch), DiskError> {
+        let state = self.reader.mirror.read_state(file).await?;
+        Ok(state
+            .journals
+            .last()
+            .map(|head| (head.id, head.epoch))
+            .unwrap_or_default())
     }
 
     /// Lists the states, the oldest first.
     pub async fn states(&self) -> Result<Vec<StateFile>, DiskError> {
-        Ok(self.mirror.states().await?)
+        Ok(self.reader.mirror.states().await?)
     }
 
     /// Builds the namespace of the last one of these states. If its file is lost, an earlier state is taken, with a
@@ -308,7 +353,7 @@ impl VolumeMirror {
     ) -> Result<(DiskVolume, StateFile), DiskError> {
         let mut lost = None;
         for &file in states.iter().rev() {
-            match self.mirror.read_state(file).await {
+            match self.reader.mirror.read_state(file).await {
                 Ok(state) => {
                     let remarks = lost
                         .iter()
@@ -361,17 +406,9 @@ impl VolumeMirror {
             (_, None) => {}
         }
         let replayed = replay_chain(&self.scratch, chain)?;
-        let source = MirrorSource {
-            mirror: Arc::clone(&self.mirror),
-            key: self.key.clone(),
-            state,
-            lists: RecentValues::new(),
-            objects: RecentValues::new(),
-            stored: OnceCell::new(),
-            outage: Mutex::default(),
-        };
+        let source = MirrorSource::new(&self.reader, state);
         replayed.finish(
-            |_: CountedUses| Box::new(source),
+            |_: CountedUses| self.others.behind(Box::new(source)),
             head.unwrap_or_default(),
             remarks,
             hide_snapshots,
@@ -383,6 +420,54 @@ impl VolumeMirror {
         &self,
         name: MirroredDatafile,
     ) -> Result<Result<(MetaSpan, MetaDatafile), JournalFault>, DiskError> {
+        let file = MetaDatafile {
+            id: name.id,
+            path: self.scratch.join(format!("journal-{name}")),
+        };
+        let readers = std::iter::once(&self.reader).chain(&self.others.0);
+        let copies = readers
+            .flat_map(|reader| name.copies().map(move |copy| (&**reader, copy)))
+            .collect();
+        Ok(fetch_any(copies, &file)
+            .await?
+            .map(|(span, _)| (span, file)))
+    }
+}
+
+/// Decrypts the first usable copy of a journal or a checkpoint. A failed request counts only if there is none, because
+/// some servers fail every request for a damaged file.
+async fn fetch_any(
+    copies: Vec<(&MirrorReader, MirroredDatafile)>,
+    file: &MetaDatafile,
+) -> Result<Result<FetchedMeta, JournalFault>, DiskError> {
+    let mut outage = None;
+    let mut fault = None;
+    for (reader, name) in copies {
+        match reader.fetch_copy(name, file).await {
+            Ok(Err((UnusableMeta::Incomplete, reason))) => fault = fault.or(Some(reason)),
+            Err(error @ DiskError::Mirror(_)) => outage = outage.or(Some(error)),
+            other => return other,
+        }
+    }
+    outage.map_or(
+        Ok(Err((UnusableMeta::Incomplete, fault.unwrap_or_default()))),
+        Err,
+    )
+}
+
+impl MirrorReader {
+    async fn stored(&self) -> Result<&Vec<MirroredDatafile>, MirrorError> {
+        self.stored
+            .get_or_try_init(|| self.mirror.objects().boxed())
+            .await
+    }
+
+    /// Decrypts a journal or a checkpoint from one of its files.
+    async fn fetch_copy(
+        &self,
+        name: MirroredDatafile,
+        file: &MetaDatafile,
+    ) -> Result<Result<FetchedMeta, JournalFault>, DiskError> {
         let object = match OpenObject::open(&self.mirror, &self.key, name).await {
             // If the file has the right hash, its header is not damaged.
             Err(MirrorError::Damaged(path)) if self.mirror.is_intact(name).await? => {
@@ -392,10 +477,6 @@ impl VolumeMirror {
                 return Ok(Err((UnusableMeta::Incomplete, error.to_string())));
             }
             opened => opened?,
-        };
-        let file = MetaDatafile {
-            id: name.id,
-            path: self.scratch.join(format!("journal-{name}")),
         };
         let mut out =
             std::fs::File::create(&file.path).map_err(DiskError::io("create", &file.path))?;
@@ -410,9 +491,6 @@ impl VolumeMirror {
             }
             at = end;
         }
-        Ok(match meta_file::inspect(&file, name.epoch) {
-            Ok((span, _)) => Ok((span, file)),
-            Err(reason) => Err((reason, String::new())),
-        })
+        Ok(meta_file::inspect(file, name.epoch).map_err(|reason| (reason, String::new())))
     }
 }

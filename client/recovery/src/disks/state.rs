@@ -5,6 +5,7 @@
 
 use super::DiskError;
 use super::index::PieceIndex;
+use super::mirror::set::MirrorSet;
 use super::pieces::record_of;
 use super::remark::StateRemark;
 use crate::salvage::branches::Branches;
@@ -73,6 +74,7 @@ pub(crate) struct ChosenChain {
 /// The meta datafiles of one volume, and what was fetched of them.
 pub(crate) struct JournalSearch {
     clients: ShardClients,
+    pub(super) mirrors: MirrorSet,
     key: VolumeKey,
     scratch: PathBuf,
     stripes: BTreeMap<MetaName, Vec<EncodingRecord>>,
@@ -106,11 +108,21 @@ impl JournalSearch {
         }
         Self {
             clients,
+            mirrors: MirrorSet::default(),
             key: key.clone(),
             scratch: scratch.to_owned(),
             stripes,
             fetched: BTreeMap::new(),
         }
+    }
+
+    /// Makes the meta datafiles of these mirrors count like those on the disks.
+    pub(super) async fn add_mirrors(&mut self, mirrors: &MirrorSet) -> Result<(), DiskError> {
+        for name in mirrors.journals().await? {
+            self.stripes.entry(name).or_default();
+        }
+        self.mirrors = mirrors.clone();
+        Ok(())
     }
 
     /// Whether the disks have a meta datafile of an earlier epoch.
@@ -151,6 +163,12 @@ impl JournalSearch {
             }
             if outcome.is_ok() {
                 break;
+            }
+        }
+        if outcome.is_err() {
+            match Box::pin(self.mirrors.fetch(name.1, &self.file(name))).await? {
+                Err(UnusableMeta::Incomplete) => {}
+                other => outcome = other,
             }
         }
         self.fetched.insert(name, outcome.clone());

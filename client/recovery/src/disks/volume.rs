@@ -3,6 +3,7 @@
 use super::complete::EarlierStates;
 use super::contents::{CountedUses, DatafileSource, DiskContents, DiskStore, StripeSource};
 use super::index::PieceIndex;
+use super::mirror::set::MirrorSet;
 use super::remark::StateRemark;
 use super::state::{ChosenChain, JournalSearch, LabelFacts, WantedState};
 use super::tail::{TailData, TailOutcome, TailReplay, newest_time};
@@ -33,6 +34,8 @@ const NAMED_FILES_MAX: usize = 10_000;
 pub struct VolumeDisks {
     /// The index of the volume's pieces, and of those of the cluster's stored backups.
     pub index: Arc<PieceIndex>,
+    /// The mirrors that are read together with the disks.
+    pub mirrors: MirrorSet,
     volume: VolumeId,
     key: VolumeKey,
     tail: Vec<StoredTailFile>,
@@ -53,7 +56,7 @@ pub struct DiskVolume {
     /// What is missing of the state as a whole, and how it was chosen.
     pub remarks: Vec<StateRemark>,
     pub(crate) contents: Arc<DiskContents>,
-    /// `None` for a mirror, whose states are published only when they are complete.
+    /// `None` for a state of a mirror.
     pub(crate) earlier_states: Option<Box<EarlierStates>>,
 }
 
@@ -104,6 +107,7 @@ impl VolumeDisks {
         index.update(expect, progress)?;
         Ok(Self {
             index: Arc::new(index),
+            mirrors: MirrorSet::default(),
             volume: kit.volume_id,
             key: kit.key.clone(),
             tail,
@@ -120,6 +124,7 @@ impl VolumeDisks {
         hide_snapshots: bool,
     ) -> Result<DiskVolume, DiskError> {
         let mut search = JournalSearch::new(&self.index, self.volume, &self.key, &self.scratch)?;
+        search.add_mirrors(&self.mirrors).await?;
         let mut chain = search.choose(wanted, label).await?;
         let mut tail_until = match wanted {
             WantedState::Newest => Some(Epoch(u64::MAX)),
@@ -170,7 +175,10 @@ impl VolumeDisks {
         }
         let volume = (self.volume, &self.key);
         let mut opened = state.finish(
-            |uses| Box::new(StripeSource::new(&self.index, volume, uses)),
+            |uses| {
+                self.mirrors
+                    .behind(Box::new(StripeSource::new(&self.index, volume, uses)))
+            },
             head,
             remarks,
             hide_snapshots,

@@ -40,10 +40,11 @@ fn texts(head: u64, report: &MirrorReport, now_ms: u64) -> Vec<(FindingKind, Str
     // A subject has each finding only once.
     if report.lost_objects > 0 && report.emptied_ms == 0 {
         let lost = counted(report.lost_objects, "missing or damaged object");
-        found.push((
-            FindingKind::MirrorDamaged,
-            format!("has {lost}, so some of its states lack files"),
-        ));
+        let mut text = format!("has {lost}, so some of its states lack files");
+        if !report.problem.is_empty() {
+            text += &format!("; {}", report.problem.replace(char::is_control, " "));
+        }
+        found.push((FindingKind::MirrorDamaged, text));
     }
     if report.emptied_ms > 0 {
         let text = format!(
@@ -80,7 +81,7 @@ fn lag(head: u64, report: &MirrorReport, now_ms: u64) -> Option<String> {
     };
     if report.head != head && age_ms(report.current_ms) > patience_ms {
         return Some(format!(
-            "lacks changes, and its newest state is {} old",
+            "lacks changes, and its newest complete state is {} old",
             age(report.state_ms)
         ));
     }

@@ -153,9 +153,13 @@ fn a_bucket_costs_what_has_changed_and_survives_a_faulty_network() {
         &format!("a first copy of 20 MiB in {datafiles} datafiles"),
         &first,
     );
-    assert_eq!(first.count("PUT", "/objects/") as u64, datafiles);
+    let spares = first.count("PUT", "/meta-");
+    assert_eq!((first.count("PUT", "/objects/") - spares) as u64, datafiles);
+    // The spare of each journal and of the state is one upload, and the check reads both copies.
+    let for_spares = 3 * (spares as u64 + 1);
     assert!(
-        first.requests.len() as u64 <= datafiles + 40 && first.uploaded_bytes < 21 << 20,
+        first.requests.len() as u64 <= datafiles + for_spares + 40
+            && first.uploaded_bytes < 21 << 20,
         "{first:?}"
     );
 
@@ -201,6 +205,10 @@ fn a_bucket_costs_what_has_changed_and_survives_a_faulty_network() {
     cluster
         .run(&format!("extract {from} --to ~/one"))
         .fails_naming(&["403", "the same command continues"]);
+
+    // Some servers refuse a damaged object instead of returning it.
+    proxy.set_mode(ProxyMode::DeniesOriginalNames);
+    assert_extracts(&cluster, &from, "mnt");
 
     proxy.set_mode(ProxyMode::DeniesDeletes);
     run("echo more > mnt/note; mkdir view");

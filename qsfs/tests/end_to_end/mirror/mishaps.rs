@@ -32,8 +32,8 @@ fn rewrite(cluster: &DevCluster) {
 /// Gives the states the names and times that they would have after so many days.
 fn age_states(cluster: &DevCluster, days: u32) {
     let script = format!(
-        r#"cd usb/qsfs-*/states; then="{days} days ago"
-           for name in 0*; do
+        r#"cd usb/qsfs-*/states; then=@$(date -d "{days} days ago" +%s)
+           for name in 0* spare-*; do
              older=$(echo $name | sed "s/-[0-9T]*Z-/-$(date -ud "$then" +%Y%m%dT%H%M%SZ)-/")
              mv $name $older; touch -d "$then" $older
            done"#

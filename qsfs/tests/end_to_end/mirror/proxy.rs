@@ -16,6 +16,8 @@ pub(super) enum ProxyMode {
     DeniesDeletes,
     /// Refuses to deliver file contents.
     DeniesData,
+    /// Delivers only the spares of states, journals and checkpoints.
+    DeniesOriginalNames,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -120,6 +122,8 @@ impl ProxyState {
         let request = head.split(" HTTP/").next().unwrap_or_default().to_owned();
         if (mode == ProxyMode::DeniesDeletes && request.starts_with("DELETE"))
             || (mode == ProxyMode::DeniesData && request.contains("/data-"))
+            || (mode == ProxyMode::DeniesOriginalNames
+                && (request.contains("/meta-") || request.contains("/states/0")))
         {
             fault = Some(ProxyFault::Status("403 Forbidden"));
         }
