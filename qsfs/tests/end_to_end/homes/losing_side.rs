@@ -312,7 +312,11 @@ fn disks_that_return_without_their_system_report_the_files_of_every_volume() {
         par.run(&format!("cache discard --volume {volume} --apply"))
             .ok();
     }
-    wait_until_healthy(&par);
+    // The new volume is listed as a lost change, unless the power failed before it was in the label.
+    wait_for_success("a healthy cluster", || {
+        par.run("takeover --data @/data --dismiss-changes --apply");
+        par.run("health")
+    });
 }
 
 /// The export had put the new journals on the checkpoint of the common state, and had found no difference.
