@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use qsfs_disk::internal::DirectoryDevice;
 use qsfs_metrics::gauges;
 use qsfs_proto::api::BackendFacts;
-use qsfs_proto::internal::AbsentTails;
+use qsfs_proto::internal::{AbsentTails, DiskCondition};
 use qsfs_zstor::id::BackendId;
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,6 +17,7 @@ use std::time::Duration;
 pub(crate) mod attached;
 pub(crate) mod authorization;
 pub(crate) mod devices;
+mod disk_history;
 pub(crate) mod disks;
 pub(crate) mod former_labels;
 pub(crate) mod hosted;
@@ -64,6 +65,11 @@ pub(crate) trait HealthProbe: Send + Sync + 'static {
     /// The directory of the backend, if the agent hosts it.
     fn path(&self) -> String {
         String::new()
+    }
+
+    /// Returns the errors and the pace of the disk, as far as they are known. It reads no disk.
+    fn disk_condition(&self) -> Option<DiskCondition> {
+        None
     }
 
     /// Returns a report if a directory with tails cannot be read. It reads no disk.
@@ -146,6 +152,7 @@ impl OwnBackend {
             path: self.probe.path(),
             is_resting: usage.is_resting,
             absent_tails: self.probe.absent_tails(),
+            disk_condition: self.probe.disk_condition(),
         };
         set_gauges(&facts);
         facts

@@ -10,8 +10,8 @@ pub use crate::join::keys::with_saved_keys;
 pub use crate::join::preview::preview;
 pub use crate::signatures::{Signatures, UnknownSignatures};
 pub use qsfs_types::internal::{
-    AbsentTails, BackendClaim, ClusterClock, Homes, JoinPreview, MIRROR_CHECK_EVERY_MS,
-    MirrorReport, PUT_OFF_MAX, PreviewRequest, SafeState, SetAsideStatus, StorageClaim,
-    StorageKind, SurvivingState, TimeGap, VolumeFork, VolumeForks, VolumeSegment, VolumeStorage,
-    WitnessedTime, with_local_admin,
+    AbsentTails, BackendClaim, ClusterClock, DiskCondition, Homes, JoinPreview,
+    MIRROR_CHECK_EVERY_MS, MirrorReport, PUT_OFF_MAX, PreviewRequest, SafeState, SetAsideStatus,
+    StorageClaim, StorageKind, SurvivingState, TimeGap, VolumeFork, VolumeForks, VolumeSegment,
+    VolumeStorage, WitnessedTime, with_local_admin,
 };

@@ -8,7 +8,7 @@ use crate::handler::HostedHandler;
 use async_trait::async_trait;
 use parking_lot::Mutex;
 use qsfs_disk::internal::DirectoryDevice;
-use qsfs_proto::internal::AbsentTails;
+use qsfs_proto::internal::{AbsentTails, DiskCondition};
 use qsfs_proto::process;
 use qsfs_proto::ticks::next_tick;
 use std::path::{Path, PathBuf};
@@ -64,6 +64,10 @@ impl<P: HealthProbe> HealthProbe for DeviceProbe<P> {
 
     fn path(&self) -> String {
         self.dir.display().to_string()
+    }
+
+    fn disk_condition(&self) -> Option<DiskCondition> {
+        self.inner.disk_condition()
     }
 
     fn absent_tails(&self) -> Option<AbsentTails> {

@@ -13,13 +13,15 @@
 //! ```
 //!
 //! The usual health check only opens files, which the kernel answers from memory, so that an idle disk can spin down.
-//! That fails if the filesystem is unmounted, read-only or shut down. Only a rare write tests the disk itself.
+//! That fails if the filesystem is unmounted, read-only or shut down. A synced write tests the disk itself: rarely, and
+//! after every error of the disk.
 //!
 //! Invariant: only `join` and `backend attach` create directories and namespaces. If the directory of a registered
 //! backend is missing, the backend is unhealthy. It is never created again: an empty backend would answer that its
 //! pieces do not exist.
 
 use crate::AgentError;
+use crate::backends::disk_history::DiskHistory;
 use crate::backends::notes::{self, BackendNotes};
 use crate::backends::problem::{BackendProblem, MarkerError};
 use crate::backends::store::{
@@ -38,7 +40,7 @@ use qsfs_disk::atomic_file::{self, FileMode};
 use qsfs_disk::internal::OwnerGuard;
 use qsfs_proto::api::Secret;
 use qsfs_proto::backoff::Backoff;
-use qsfs_proto::internal::AbsentTails;
+use qsfs_proto::internal::{AbsentTails, DiskCondition};
 use qsfs_tail::protocol::ReplicaError;
 use qsfs_zdb::engine::{Engine, EngineError, Mode, Namespace, NamespaceOptions, NamespaceSettings};
 use qsfs_zstor::id::{ClusterId, LocationName, NodeName};
@@ -48,7 +50,6 @@ use std::io::{self, ErrorKind, Write as _};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 /// The file in the directory of a backend that identifies it.
@@ -214,8 +215,7 @@ pub(crate) struct HostedBackend {
     disk: Mutex<DiskChecks>,
     /// The marker file when it last had the right content.
     verified_marker: Mutex<Option<MarkerStamp>>,
-    /// Whether the next write test must write: at the start, and after a failed read.
-    is_in_doubt: AtomicBool,
+    history: Mutex<DiskHistory>,
     /// Until when the first attempt to open the namespace counts as the start of the backend.
     starts_until: Instant,
     /// The password and the capacity, which the namespace gets when it is opened. A disk that was taken over may have
@@ -241,6 +241,10 @@ struct DiskChecks {
     write_at: Instant,
     /// Error of the last write test.
     write_error: Option<BackendProblem>,
+    /// Whether no write test has run yet.
+    is_untested: bool,
+    /// Whether the disk has returned an error since it last passed a synced write test.
+    is_in_doubt: bool,
     /// The used bytes at the last check. They change only after a durable write.
     used_bytes: u64,
     /// When the disk itself last accepted a write.
@@ -264,11 +268,13 @@ impl HostedBackend {
                 backoff: Backoff::new(REOPEN_PAUSE_MIN, REOPEN_PAUSE_MAX),
                 write_at: Instant::now(),
                 write_error: None,
+                is_untested: true,
+                is_in_doubt: false,
                 used_bytes: 0,
                 synced_at: Instant::now(),
             }),
             verified_marker: Mutex::new(None),
-            is_in_doubt: AtomicBool::new(true),
+            history: Mutex::default(),
             starts_until: Instant::now()
                 + START_MAX
                 + Duration::from_millis((backend.capacity_bytes >> 30) * START_MS_PER_GIB),
@@ -344,8 +350,11 @@ impl HostedBackend {
                 false => BackendProblem::DiskBusy,
             });
         };
-        let marker = self.check_marker();
         let opened = self.opened.read().clone();
+        if let Ok(namespace) = &opened {
+            self.note_disk_events(&mut disk, namespace);
+        }
+        let marker = self.check_marker();
         if opened
             .as_ref()
             .is_ok_and(|namespace| namespace.longest_disk_wait() > HANGS_AFTER)
@@ -392,6 +401,19 @@ impl HostedBackend {
         usage
     }
 
+    /// Adds what the engine has seen of the disk to its history. An error makes a write test due at once.
+    fn note_disk_events(&self, disk: &mut DiskChecks, namespace: &Namespace) {
+        let events = namespace.take_disk_events();
+        let now = Instant::now();
+        let mut history = self.history.lock();
+        history.note_requests(&events.request_times, now);
+        if let Some(error) = events.error {
+            history.note_error(error, now);
+            disk.is_in_doubt = true;
+            disk.write_at = now;
+        }
+    }
+
     /// Tests periodically whether the disk accepts writes. A disk may become read-only after an error, and the engine
     /// notices only when it has something to write.
     fn check_writes(
@@ -413,6 +435,7 @@ impl HostedBackend {
         if let Some(error) = &disk.write_error {
             return Err(error.clone());
         }
+        self.history.lock().note_healthy();
         let notes_due = self.notes_due.try_lock().and_then(|due| *due);
         if notes_due.is_some_and(|due| due <= Instant::now()) {
             self.write_notes();
@@ -426,11 +449,15 @@ impl HostedBackend {
     /// Opens the probe file for writing, and writes it only if there is a reason to wake the disk.
     fn test_write(&self, disk: &mut DiskChecks) -> Result<(), BackendProblem> {
         let maintenance_at = *self.maintenance_at.lock();
-        if disk.synced_at.elapsed() >= REST_MAX + maintenance::put_off_by(maintenance_at) {
-            self.try_write(true)?;
-            disk.synced_at = Instant::now();
-        } else if self.is_in_doubt.swap(false, Ordering::Relaxed)
+        // The page cache takes a write even if the disk is dead, so only a sync can end a doubt.
+        if disk.is_in_doubt
             || disk.write_error.is_some()
+            || disk.synced_at.elapsed() >= REST_MAX + maintenance::put_off_by(maintenance_at)
+        {
+            self.try_write(true)?;
+            disk.is_in_doubt = false;
+            disk.synced_at = Instant::now();
+        } else if std::mem::take(&mut disk.is_untested)
             || fs::File::options()
                 .write(true)
                 .open(self.dir.join(PROBE_FILE))
@@ -455,10 +482,17 @@ impl HostedBackend {
                     ErrorKind::StorageFull | ErrorKind::QuotaExceeded
                 ) =>
             {
-                Err(BackendProblem::CannotWrite {
+                let is_of_disk = qsfs_disk::media::is_unreadable(&error);
+                let problem = BackendProblem::CannotWrite {
                     path,
                     source: Arc::new(error),
-                })
+                };
+                if is_of_disk {
+                    self.history
+                        .lock()
+                        .note_error(problem.to_string(), Instant::now());
+                }
+                Err(problem)
             }
             _ => Ok(()),
         }
@@ -585,7 +619,6 @@ impl BackendStore for HostedBackend {
             Err(error @ (EngineError::Io { .. } | EngineError::Datafile(_)))
                 if namespace.is_alive().is_ok() =>
             {
-                self.is_in_doubt.store(true, Ordering::Relaxed);
                 return Err(BackendStoreError::Corrupt(format!(
                     "cannot be read: {error}"
                 )));
@@ -691,6 +724,10 @@ impl HealthProbe for HostedProbe {
             }),
             Err(error) => Err(BackendProblem::ProbeAborted(Arc::new(error))),
         }
+    }
+
+    fn disk_condition(&self) -> Option<DiskCondition> {
+        self.0.history.lock().summary(Instant::now())
     }
 
     fn absent_tails(&self) -> Option<AbsentTails> {

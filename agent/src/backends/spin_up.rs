@@ -7,7 +7,7 @@ use super::problem::BackendProblem;
 use super::{BackendUsage, HealthProbe};
 use async_trait::async_trait;
 use parking_lot::Mutex;
-use qsfs_proto::internal::AbsentTails;
+use qsfs_proto::internal::{AbsentTails, DiskCondition};
 use std::time::Duration;
 use tokio::time::{Instant, timeout};
 
@@ -70,6 +70,10 @@ impl<P: HealthProbe> HealthProbe for SpinUpProbe<P> {
             }
         });
         probed
+    }
+
+    fn disk_condition(&self) -> Option<DiskCondition> {
+        self.inner.disk_condition()
     }
 
     fn absent_tails(&self) -> Option<AbsentTails> {

@@ -20,6 +20,7 @@ mod retention;
 mod safe_state;
 mod second_home;
 pub(super) mod shared_mounts;
+mod sick_disks;
 mod stranded;
 mod tails;
 pub mod unreachable;

@@ -13,8 +13,9 @@ use crate::api::{
     TokenInfo, UploadReport, Verdict, Volume, VolumeSettings, VolumeTail,
 };
 use crate::internal::{
-    AbsentTails, BackendClaim, MirrorReport, SafeState, SetAsideStatus, StorageClaim, StorageKind,
-    SurvivingState, VolumeFork, VolumeForks, VolumeSegment, VolumeStorage,
+    AbsentTails, BackendClaim, DiskCondition, MirrorReport, SafeState, SetAsideStatus,
+    StorageClaim, StorageKind, SurvivingState, VolumeFork, VolumeForks, VolumeSegment,
+    VolumeStorage,
 };
 use crate::query::{Answer, Query};
 use crate::server::{CallError, RequestId};
@@ -417,6 +418,12 @@ arb_struct!(Backend {
     intent,
 });
 arb_struct!(AbsentTails { dir, readable });
+arb_struct!(DiskCondition {
+    failures,
+    last_error,
+    request_ms,
+    is_sustained
+});
 arb_struct!(VolumeSegment { volume, id });
 arb_struct!(BackendFacts {
     backend,
@@ -439,6 +446,7 @@ arb_struct!(BackendFacts {
     path,
     is_resting,
     absent_tails,
+    disk_condition,
 });
 arb_struct!(AddressCheck {
     agent,

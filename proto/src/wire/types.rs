@@ -10,8 +10,9 @@ use crate::api::{
     TailSegment, TokenInfo, UploadReport, Verdict, Volume, VolumeSettings, VolumeTail,
 };
 use crate::internal::{
-    AbsentTails, BackendClaim, MirrorReport, SafeState, SetAsideStatus, StorageClaim, StorageKind,
-    SurvivingState, TimeGap, VolumeSegment, VolumeStorage, WitnessedTime,
+    AbsentTails, BackendClaim, DiskCondition, MirrorReport, SafeState, SetAsideStatus,
+    StorageClaim, StorageKind, SurvivingState, TimeGap, VolumeSegment, VolumeStorage,
+    WitnessedTime,
 };
 use crate::raft::RaftRpc;
 use crate::status::{
@@ -294,6 +295,12 @@ wire_struct!(Backend {
     intent,
 });
 wire_struct!(AbsentTails { dir, readable });
+wire_struct!(DiskCondition {
+    failures,
+    last_error,
+    request_ms,
+    is_sustained
+});
 wire_struct!(VolumeSegment { volume, id });
 wire_struct!(BackendFacts {
     backend,
@@ -316,6 +323,7 @@ wire_struct!(BackendFacts {
     path,
     is_resting,
     absent_tails,
+    disk_condition,
 });
 wire_struct!(AddressCheck {
     agent,

@@ -1,6 +1,6 @@
 //! What the other crates of QSFS need from this one. It is not offered to other programs, and may change at any time.
 
-pub use crate::api::backend::PUT_OFF_MAX;
+pub use crate::api::backend::{DiskCondition, PUT_OFF_MAX};
 pub use crate::api::custody::BackendClaim;
 pub use crate::api::forks::{VolumeFork, VolumeForks};
 pub use crate::api::homes::Homes;

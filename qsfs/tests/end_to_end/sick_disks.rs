@@ -1,5 +1,7 @@
 //! Disks that die, hang or stay full under a process that keeps running.
 
+mod errors;
+
 use crate::harness::patient_cluster;
 use qsfs_disk::datafile::{Datafile, DatafileHeader};
 use qsfs_disk::media::{DiskMedia, Media};

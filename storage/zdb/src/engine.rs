@@ -24,6 +24,7 @@ mod commit;
 mod compact;
 mod damage;
 mod directory;
+pub(crate) mod disk_events;
 mod disk_pace;
 mod disk_space;
 mod disk_waits;

@@ -297,6 +297,7 @@ pub(crate) fn backend_facts(term: &LeaderTerm, now_ms: u64) -> Vec<BackendFacts>
         disks: Vec::new(),
         path: String::new(),
         absent_tails: None,
+        disk_condition: None,
         ..facts.clone()
     })
     .collect()

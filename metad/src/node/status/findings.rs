@@ -122,6 +122,7 @@ pub fn find(inputs: &StatusInputs<'_>) -> Vec<Finding> {
     }
     metads::find(inputs, &mut found);
     certificates::find(inputs.certificates, inputs.now_ms, &mut found);
+    found.extend(super::sick_disks::find(inputs.backends, inputs.facts));
     found
 }
 

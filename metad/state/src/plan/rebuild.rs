@@ -9,6 +9,8 @@
 //!
 //! A rebuild that cannot restore the policy leaves room for new data; see `stopgaps`. A shard that a returning disk
 //! still has is not sent again; see `take_back`.
+//!
+//! A disk with errors gets a shard only if no other disk would protect the record as well.
 
 use super::assess::{ShardHealth, shard_health};
 use super::facts::{Facts, RecordName};
@@ -197,10 +199,11 @@ fn next_step<K: Kv>(
     let readable = health.iter().filter(|h| h.readable()).count();
     let needed = record.geometry.data();
     let tombstone = state.tombstone_of(record)?;
-    let targets = Targets {
+    let mut targets = Targets {
         index,
         facts,
         deleting: ordered_deletions(tombstone.as_ref()),
+        avoided: BTreeSet::new(),
     };
     let (former, absent): (Vec<_>, Vec<_>) = (tombstone.iter().flat_map(Tombstone::kept_copies))
         .partition(|(backend, shard)| targets.accepts(*backend, Some(*shard)));
@@ -221,13 +224,34 @@ fn next_step<K: Kv>(
             }));
         }
     }
-    let chosen = choose_job(
+    let mut chosen = choose_job(
         &targets,
         &safe_moves,
         &health,
         (&former, &absent),
         (load, room),
     );
+    if let Ok((shard, to)) = chosen
+        && has_sick_disk(facts, name, to)
+    {
+        let all = index.backends().map(|backend| backend.id);
+        targets.avoided = all.filter(|id| has_sick_disk(facts, name, *id)).collect();
+        let mut former = former.clone();
+        former.retain(|(backend, _)| !targets.avoided.contains(backend));
+        let other = choose_job(
+            &targets,
+            &safe_moves,
+            &health,
+            (&former, &absent),
+            (load, room),
+        );
+        if other
+            .as_ref()
+            .is_ok_and(|other| safe_moves.after(other.0, other.1) >= safe_moves.after(shard, to))
+        {
+            chosen = other;
+        }
+    }
     let is_upload = chosen
         .as_ref()
         .is_ok_and(|(shard, to)| !former.contains(&(*to, *shard)));
@@ -243,6 +267,16 @@ fn next_step<K: Kv>(
         Ok((_, to)) if !accepts_more_rebuilds(load, to, limits) => NextStep::TargetBusy,
         Ok((shard, to)) => NextStep::Rebuild(shard, to),
         Err(reason) => NextStep::Blocked(reason),
+    })
+}
+
+/// Whether the rebuild of a record should avoid a backend. A single error counts only after the rebuild has failed,
+/// because a bad sector is repaired most cheaply in place.
+fn has_sick_disk(facts: &Facts, name: RecordName, backend: BackendId) -> bool {
+    let reported = facts.backends.get(&backend);
+    let health = reported.and_then(|reported| reported.disk_condition.as_ref());
+    health.is_some_and(|health| {
+        health.fails_repeatedly() || (health.failures > 0 && facts.failed.contains_key(&name))
     })
 }
 
@@ -474,6 +508,8 @@ struct Targets<'a> {
     facts: &'a Facts,
     /// Backend and shard of ordered deletions.
     deleting: BTreeSet<(BackendId, u32)>,
+    /// Backends that keep their intact shards, but get no others.
+    avoided: BTreeSet<BackendId>,
 }
 
 impl Targets<'_> {
@@ -485,6 +521,7 @@ impl Targets<'_> {
             .iter()
             .any(|(place, s)| *place == backend && shard.is_none_or(|shard| shard == *s));
         !deleting
+            && !self.avoided.contains(&backend)
             && self.index.sites().backend(backend).is_some_and(|b| {
                 b.verdict == Verdict::Up
                     && b.intent == Intent::Serve

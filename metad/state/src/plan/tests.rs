@@ -5,6 +5,7 @@ mod absences;
 mod early_deletions;
 mod needed_copies;
 mod rebalancing;
+mod sick_disks;
 mod stopgaps;
 
 use super::deleting_bytes::DeletingBytes;

@@ -137,6 +137,30 @@ pub struct BackendFacts {
     /// Set while a directory with tails cannot be read. Older agents do not report it, and metad does not pass it on.
     #[serde(default)]
     pub absent_tails: Option<crate::internal::AbsentTails>,
+    /// Set once the disk of a hosted backend has failed or was timed. Older agents do not report it, and metad does not
+    /// pass it on.
+    #[serde(default)]
+    pub disk_condition: Option<DiskCondition>,
+}
+
+/// What an agent has seen of a disk since it started, in the last 30 days at most.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct DiskCondition {
+    /// How often the disk has failed. A burst of errors counts once, and so does an outage.
+    pub failures: u32,
+    /// The error with which the last failure began.
+    pub last_error: String,
+    /// The usual time for a request of up to 1 MiB, in the better minutes of the disk. It is 0 if it is unknown.
+    pub request_ms: u64,
+    /// Whether `request_ms` covers enough work to outlast the pauses of a healthy disk.
+    pub is_sustained: bool,
+}
+
+impl DiskCondition {
+    /// Whether the disk has failed more often than a hiccup or a single bad sector explains.
+    pub const fn fails_repeatedly(&self) -> bool {
+        self.failures >= 3
+    }
 }
 
 impl BackendFacts {

@@ -47,14 +47,14 @@ impl DatafileStore {
             let count = fitting.count().max(1);
             let (now, later) = rest.split_at_mut(count);
             if let Err(error) = self.append_run(writer, now) {
-                if error.is_disk_full() {
+                if matches!(self.note_write_error(writer, error), EngineError::NoSpace) {
                     let deletes = now.iter().any(|entry| entry.deleted);
                     self.on_disk_full(writer, deletes);
                 }
                 // Retry one by one: a small entry, such as a deletion, may still fit.
                 for entry in now {
                     if let Err(error) = self.append_run(writer, std::slice::from_mut(entry)) {
-                        outcomes[entry.operation] = Err(error.into());
+                        outcomes[entry.operation] = Err(self.note_write_error(writer, error));
                     }
                 }
             }
@@ -140,6 +140,7 @@ impl DatafileStore {
             // The entry may still fit into the old datafile; otherwise the append reports the
             // reason.
             tracing::warn!(dir = %self.dir.display(), %error, "cannot start a new datafile");
+            self.observer.note_error(&error);
         }
         Ok(())
     }

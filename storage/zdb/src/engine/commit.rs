@@ -226,6 +226,7 @@ impl DatafileStore {
             stored = handle.sync().map(drop).map_err(EngineError::from);
             let bytes = batches.iter().map(|batch| batch.bytes()).sum();
             self.pace.note_sync(bytes, began.elapsed());
+            self.observer.note_request(bytes, began..Instant::now());
         }
         for batch in &mut batches {
             stored = stored.and_then(|()| self.publish(&batch.entries));

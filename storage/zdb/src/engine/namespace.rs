@@ -2,6 +2,7 @@
 
 use super::commit::{WriteAction, WriteOperation};
 use super::damage::DamageReport;
+use super::disk_events::DiskEvents;
 use super::disk_waits::DiskWaits;
 use super::index::OrderedKey;
 use super::lifecycle::{load_settings, remove_deleted};
@@ -212,7 +213,10 @@ impl Namespace {
 
     /// Read the first bytes of a value without verifying them. Blocks the current thread.
     pub(crate) fn peek(&self, key: &[u8], bytes: usize) -> Result<Option<Bytes>, EngineError> {
-        self.shared.store.peek(key, bytes)
+        let store = &self.shared.store;
+        store
+            .peek(key, bytes)
+            .inspect_err(|error| store.observer.note_error(error))
     }
 
     /// The length of a value, or 0 if its datafile is known to have lost it. Reads no datafile.
@@ -425,6 +429,12 @@ impl Namespace {
         self.shared.disk_waits.longest()
     }
 
+    /// Returns what the disk has done since the last call. It does not touch the disk.
+    #[doc(hidden)]
+    pub fn take_disk_events(&self) -> DiskEvents {
+        self.shared.store.observer.take()
+    }
+
     /// Wait until the namespace is closed.
     pub async fn closed(&self) {
         let notified = self.shared.on_close.notified();
@@ -538,9 +548,15 @@ impl NamespaceInner {
 
     fn get(&self, key: &[u8], pattern: ReadPattern) -> Result<Option<Bytes>, EngineError> {
         self.check_readable()?;
+        let observer = &self.store.observer;
+        let began = std::time::Instant::now();
         let stored = self
             .disk_waits
-            .during(|| self.store.read(key, ReadMode::Wait, pattern))?;
+            .during(|| self.store.read(key, ReadMode::Wait, pattern))
+            .inspect_err(|error| observer.note_error(error))?;
+        if let Some(Some(stored)) = &stored {
+            observer.note_request(stored.value.len(), began..std::time::Instant::now());
+        }
         Ok(stored.flatten().map(|stored| stored.value))
     }
 
@@ -550,7 +566,8 @@ impl NamespaceInner {
         pattern: ReadPattern,
     ) -> Result<Option<Option<Bytes>>, EngineError> {
         self.check_readable()?;
-        let read = self.store.read(key, ReadMode::Cached, pattern)?;
+        let read = self.store.read(key, ReadMode::Cached, pattern);
+        let read = read.inspect_err(|error| self.store.observer.note_error(error))?;
         Ok(read.map(|found| found.map(|stored| stored.value)))
     }
 }

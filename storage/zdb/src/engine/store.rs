@@ -7,6 +7,7 @@
 use super::compact::CompactionOutput;
 use super::damage::DamageReport;
 use super::directory::identities;
+use super::disk_events::DiskObserver;
 use super::disk_pace::DiskPace;
 use super::disk_space::{FreeSpace, fit_to_disk};
 use super::entry::{KIND_COUNTERS, NamespaceCounters, PURPOSE};
@@ -78,6 +79,7 @@ pub(super) struct DatafileStore {
     pub(super) directory_checked_ms: AtomicU64,
     pub(super) opened: Instant,
     pub(super) pace: DiskPace,
+    pub(super) observer: DiskObserver,
     pub(super) read_ahead: ReadAhead,
     /// Released by `close`, even if connections still refer to the namespace.
     lock: Mutex<Option<Box<dyn MediaLock>>>,
@@ -226,6 +228,7 @@ impl DatafileStore {
             directory_checked_ms: AtomicU64::new(0),
             opened: Instant::now(),
             pace: DiskPace::default(),
+            observer: DiskObserver::default(),
             read_ahead: ReadAhead::default(),
             media,
             dir: dir.to_owned(),
@@ -284,8 +287,23 @@ impl DatafileStore {
         let mut stopped = self.stopped.write();
         if stopped.is_none() {
             tracing::error!(dir = %self.dir.display(), %reason, "the namespace stopped writing");
+            self.observer.note_failure(&reason);
             *stopped = Some(reason);
         }
+    }
+
+    /// Stops the namespace if a failed write has stopped the active datafile, which only reopening cures.
+    pub(super) fn note_write_error(
+        &self,
+        writer: &ActiveDatafile,
+        error: DatafileError,
+    ) -> EngineError {
+        if writer.active.is_stopped() {
+            self.stop(error.to_string());
+        }
+        let error = error.into();
+        self.observer.note_error(&error);
+        error
     }
 
     pub(super) fn new_file_number(&self) -> u32 {
@@ -303,6 +321,7 @@ impl DatafileStore {
             }
             if let Err(error) = writer.active.mark_idle() {
                 tracing::debug!(%error, "cannot write the idle mark to the active datafile");
+                self.note_write_error(&writer, error);
             }
         }
     }

@@ -298,6 +298,7 @@ impl NamespaceInner {
                 Ok(true) => {}
                 Ok(false) => break,
                 Err(error) => {
+                    self.store.observer.note_error(&error);
                     tracing::warn!(
                         dir = %self.store.dir.display(),
                         %error,

@@ -474,6 +474,23 @@ findings! {
             home frees no space of older files.",
         advice: "Wait. If the finding stays for hours, check in the log of the leader that it reaches that agent.",
     }
+    DiskErrors {
+        name: "DISK_ERRORS",
+        section: Storage,
+        meaning: "The disk of a backend has failed reads or writes on three or more occasions within 30 days. Rebuilds \
+            prefer other disks.",
+        advice: "Check `dmesg`, `smartctl -a`, the cable and the power supply on the machine that the text names. \
+            Replace the disk with `qsfs backend replace`. If the cause was another, restart the agent to end the \
+            finding.",
+    }
+    DiskSlow {
+        name: "DISK_SLOW",
+        section: Storage,
+        meaning: "For half an hour of work, the disk of a backend has needed at least half a second for most requests, \
+            and ten times as long as its neighbours. Pushes and repairs wait for it.",
+        advice: "Check `dmesg` and `smartctl -a` on the machine that the text names, and whether another program keeps \
+            the disk busy. Replace it with `qsfs backend replace`. The finding ends after some minutes of faster work.",
+    }
     TwoClusters {
         name: "TWO_CLUSTERS",
         section: Metadata,

@@ -70,6 +70,7 @@ fn a_full_disk_is_a_clean_error_and_recoverable() {
         });
         assert_same(&namespace, &model);
         namespace.is_alive().unwrap();
+        assert_eq!(namespace.take_disk_events().error, None);
         media.inject(DiskFault::Healthy);
         set(&namespace, b"later", b"there is room").unwrap();
         model.insert(b"later".to_vec(), b"there is room".to_vec());
@@ -126,4 +127,19 @@ fn a_failed_sync_loses_no_acknowledged_write() {
         }
     }
     assert!(stopped > 20, "syncs of the datafiles failed: {stopped}");
+}
+
+/// Only the datafile was stopped. The namespace refused every write, but seemed alive, so no agent reopened it.
+#[test]
+fn an_append_that_cannot_be_undone_stops_the_namespace() {
+    let media = SimMedia::new();
+    let (_engine, namespace) = opened(&media);
+    set(&namespace, b"before", b"stored").unwrap();
+    media.inject(DiskFault::CrashAfter(0));
+    let refused = set(&namespace, b"during", b"refused");
+    assert!(
+        matches!(refused, Err(EngineError::Stopped { .. })),
+        "{refused:?}"
+    );
+    assert!(namespace.take_disk_events().error.is_some());
 }

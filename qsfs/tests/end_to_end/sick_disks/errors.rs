@@ -1,0 +1,90 @@
+//! Disks of backends that fail every request for some time, while their filesystem stays mounted.
+
+use super::{LoopDisk, start, write_durably};
+use qsfs_jepsen_tests::dev_cluster::shell;
+use qsfs_jepsen_tests::wait::holds;
+use qsfs_jepsen_tests::{DevCluster, wait_for};
+use qsfs_proto::status::FindingKind;
+use std::thread::sleep;
+use std::time::Duration;
+
+const AGENT: &str = "agent-loc1-1";
+/// Errors that are this far apart count as two failures.
+const FAILURES_APART: Duration = Duration::from_secs(31);
+
+impl LoopDisk {
+    /// Shrinks the device to one sector or gives it its size back, with the ioctl `LOOP_SET_STATUS64`.
+    fn set_failing(&self, is_failing: bool) {
+        let limit = if is_failing { 512 } else { 0 };
+        let program = format!(
+            "import fcntl, struct; info = bytearray(232); fcntl.ioctl(0, 0x4C05, info); \
+             struct.pack_into('Q', info, 32, {limit}); fcntl.ioctl(0, 0x4C04, info)"
+        );
+        shell(
+            &self.0,
+            &format!(
+                "mountpoint -q . && python3 -I -c \"{program}\" <$(findmnt -n -o SOURCE -M .)"
+            ),
+        );
+    }
+}
+
+fn wait_for_backend(cluster: &DevCluster, state: &str) {
+    cluster
+        .binary()
+        .wait_status("the state of the backend", |status| {
+            let mut backends = status.backends.iter();
+            backends.any(|backend| backend.node == AGENT && backend.state == state)
+        });
+}
+
+fn push(cluster: &DevCluster, name: &str) {
+    write_durably(cluster.mount(), name).unwrap();
+    wait_for("a push at full policy", || {
+        let output = cluster.on_mount(&["sync"], &[]);
+        holds(output.code == 0, output.stderr)
+    });
+}
+
+/// A backend stayed up although reads failed. After a failed write, it refused all writes until its agent restarted.
+#[test]
+fn a_disk_is_down_while_it_fails_and_is_named_after_the_third_time() {
+    let Some(cluster) = start() else { return };
+    cluster.kill(&[AGENT]);
+    let dir = cluster.data().join(AGENT).join("data/backend-1");
+    // A failed write to its journal would make ext4 read-only.
+    let disk = LoopDisk::with_options(&dir, "1G", "-O ^has_journal -e continue");
+    cluster.start_again(&[AGENT]);
+    wait_for_backend(&cluster, "up");
+    push(&cluster, "first");
+    let finding = || {
+        let mut findings = cluster.status().unwrap().findings.into_iter();
+        findings.find(|finding| finding.is(FindingKind::DiskErrors))
+    };
+    for failure in 1..=3 {
+        assert_eq!(finding(), None);
+        if failure > 1 {
+            sleep(FAILURES_APART);
+        }
+        shell(
+            &dir,
+            "sync -f . || true; for f in pieces/*; do dd if=$f iflag=nocache count=0 status=none; done",
+        );
+        disk.set_failing(true);
+        if failure == 2 {
+            write_durably(cluster.mount(), "during").unwrap();
+            cluster.on_mount(&["sync"], &["--timeout", "2"]);
+        } else {
+            cluster.run("scrub start").ok();
+        }
+        wait_for_backend(&cluster, "down");
+        disk.set_failing(false);
+        wait_for_backend(&cluster, "up");
+        push(&cluster, &format!("after-{failure}"));
+    }
+    let text = finding().unwrap().text;
+    assert!(
+        text.contains(&format!("backend-1 on loc1/{AGENT}) has failed 3 times")),
+        "{text}"
+    );
+}
