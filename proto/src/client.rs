@@ -700,6 +700,36 @@ impl MetadClient {
         }
     }
 
+    /// The next records from `first` on that cannot be read, and have a shard that is damaged or on a lost backend.
+    #[doc(hidden)]
+    pub async fn lost_records(
+        &self,
+        volume: VolumeId,
+        first: DatafileId,
+    ) -> Result<Vec<EncodingRecord>, MetadError> {
+        match self.ask(Query::LostRecords { volume, first }).await? {
+            Answer::Records(records) => Ok(records),
+            _ => Err(wrong_answer()),
+        }
+    }
+
+    /// Says that a backend now has the pieces of a lost shard. Its agent verifies them, and then changes the record.
+    #[doc(hidden)]
+    pub async fn offer_shard(
+        &self,
+        record: &EncodingRecord,
+        shard: u32,
+        backend: BackendId,
+    ) -> Result<(), MetadError> {
+        self.request(Query::OfferShard {
+            volume: record.volume,
+            datafile: record.datafile,
+            shard,
+            backend,
+        })
+        .await
+    }
+
     /// The removed volumes that can be brought back, and the grace of volumes that are removed now.
     pub async fn removed_volumes(&self) -> Result<RemovedVolumes, MetadError> {
         match self.ask(Query::RemovedVolumes).await? {

@@ -116,6 +116,16 @@ pub enum Query {
         volume: VolumeId,
         datafiles: Vec<DatafileId>,
     },
+    LostRecords {
+        volume: VolumeId,
+        first: DatafileId,
+    },
+    OfferShard {
+        volume: VolumeId,
+        datafile: DatafileId,
+        shard: u32,
+        backend: BackendId,
+    },
 }
 
 impl Query {
@@ -129,6 +139,8 @@ impl Query {
             Self::Tombstones { .. } => "tombstones",
             Self::Forks(_) => "forks",
             Self::StoredStripes { .. } => "stored_stripes",
+            Self::LostRecords { .. } => "lost_records",
+            Self::OfferShard { .. } => "offer_shard",
             Self::SetAsideTail { .. } => "set_aside_tail",
             Self::ReleasedRecord { .. } => "released_record",
             Self::ListRecords { .. } => "list_records",

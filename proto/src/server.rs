@@ -363,6 +363,28 @@ pub trait MetadService: Send + Sync + 'static {
         backend: Option<BackendId>,
     ) -> Result<(), CallError>;
 
+    /// Reads a page of the records that cannot be read, and have a shard that is damaged or on a lost backend.
+    #[doc(hidden)]
+    fn lost_records(
+        &self,
+        _volume: VolumeId,
+        _first: DatafileId,
+    ) -> Result<Vec<EncodingRecord>, CallError> {
+        Ok(Vec::new())
+    }
+
+    /// Has an agent verify and record a lost shard whose pieces a client has stored on this backend.
+    #[doc(hidden)]
+    fn offer_shard(
+        &self,
+        _volume: VolumeId,
+        _datafile: DatafileId,
+        _shard: u32,
+        _backend: BackendId,
+    ) -> Result<(), CallError> {
+        Err(MetadError::Invalid("this service repairs no shards".into()).into())
+    }
+
     /// Removes a metad node from the cluster.
     async fn remove_member(&self, caller: &PeerIdentity, member: MetadId) -> Result<(), CallError>;
 

@@ -15,7 +15,7 @@ use qsfs_proto::api::{
 use qsfs_proto::client::MetadClient;
 use qsfs_proto::internal::VolumeStorage;
 use qsfs_proto::status::{Finding, FindingKind};
-use qsfs_zstor::id::{DatafileId, Epoch, LocationName, Stream, VolumeId, VolumeName};
+use qsfs_zstor::id::{BackendId, DatafileId, Epoch, LocationName, Stream, VolumeId, VolumeName};
 use qsfs_zstor::record::EncodingRecord;
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -122,8 +122,27 @@ pub trait Cluster: Send + Sync + 'static {
     async fn backend_facts(&self) -> Result<Vec<BackendFacts>, MetadError>;
     /// The backends that have told the present leader that they work, or `None` if only the verdicts are known.
     #[doc(hidden)]
-    async fn heard_backends(&self) -> Result<Option<Vec<qsfs_zstor::id::BackendId>>, MetadError> {
+    async fn heard_backends(&self) -> Result<Option<Vec<BackendId>>, MetadError> {
         Ok(None)
+    }
+    /// Reads the next records from `first` on that cannot be read, and have a shard to rebuild.
+    #[doc(hidden)]
+    async fn lost_records(
+        &self,
+        _volume: VolumeId,
+        _first: DatafileId,
+    ) -> Result<Vec<EncodingRecord>, MetadError> {
+        Ok(Vec::new())
+    }
+    /// Has an agent verify and record a lost shard whose pieces this client has stored on the backend.
+    #[doc(hidden)]
+    async fn offer_shard(
+        &self,
+        _record: &EncodingRecord,
+        _shard: u32,
+        _backend: BackendId,
+    ) -> Result<(), MetadError> {
+        Err(MetadError::Invalid("this cluster repairs no shards".into()))
     }
     /// Chooses backends for a new stripe.
     async fn placement(
@@ -290,7 +309,7 @@ impl Cluster for MetadClient {
         Ok(backends)
     }
 
-    async fn heard_backends(&self) -> Result<Option<Vec<qsfs_zstor::id::BackendId>>, MetadError> {
+    async fn heard_backends(&self) -> Result<Option<Vec<BackendId>>, MetadError> {
         let facts = Cluster::backend_facts(self).await?.into_iter();
         Ok(Some(
             facts
@@ -302,6 +321,27 @@ impl Cluster for MetadClient {
 
     async fn backend_facts(&self) -> Result<Vec<BackendFacts>, MetadError> {
         Self::backend_facts(self).await
+    }
+
+    async fn lost_records(
+        &self,
+        volume: VolumeId,
+        first: DatafileId,
+    ) -> Result<Vec<EncodingRecord>, MetadError> {
+        match Self::lost_records(self, volume, first).await {
+            // An older metad does not know this query.
+            Err(MetadError::Invalid(_)) => Ok(Vec::new()),
+            records => records,
+        }
+    }
+
+    async fn offer_shard(
+        &self,
+        record: &EncodingRecord,
+        shard: u32,
+        backend: BackendId,
+    ) -> Result<(), MetadError> {
+        Self::offer_shard(self, record, shard, backend).await
     }
 
     async fn placement(

@@ -18,6 +18,7 @@ mod event_loop;
 mod failover;
 mod follower;
 mod handover;
+mod healing;
 mod info;
 mod inputs;
 mod inventory;

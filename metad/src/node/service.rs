@@ -30,6 +30,7 @@ use crate::state::kv::KvError;
 use crate::state_machine::rows::Rows;
 use async_trait::async_trait;
 use certificates::CertificateExpiries;
+use qsfs_metad_state::internal::{lost_records, rebuild_for_offer};
 use qsfs_proto::api::{
     Agent, AgentOrder, AgentReport, Applied, Backend, BackendFacts, ClusterSettings, Freshness,
     Intent, JoinGrant, JoinRequest, Member, MetadError, Mutation, PlacementAnswer, RemovedVolumes,
@@ -563,6 +564,36 @@ impl MetadService for Service {
 
     async fn scrub(&self, _: &PeerIdentity, backend: Option<BackendId>) -> Result<(), CallError> {
         agents::start_scrub(&self.memory, backend)
+    }
+
+    fn lost_records(
+        &self,
+        volume: VolumeId,
+        first: DatafileId,
+    ) -> Result<Vec<EncodingRecord>, CallError> {
+        let records = self
+            .memory
+            .with_term(|term| self.read(|state| lost_records(state, &term.index, volume, first)));
+        records.unwrap_or(Err(CallError::NotLeader { leader: None }))
+    }
+
+    fn offer_shard(
+        &self,
+        volume: VolumeId,
+        datafile: DatafileId,
+        shard: u32,
+        backend: BackendId,
+    ) -> Result<(), CallError> {
+        let now_ms = self.consensus.now_ms();
+        let ordered = self.memory.with_term(|term| {
+            let name = (volume, datafile);
+            let rebuild = self.read(|state| {
+                rebuild_for_offer(state, &term.index, &term.facts, name, (shard, backend))
+            })??;
+            super::planning::leader::execute(term, rebuild, now_ms);
+            Ok(())
+        });
+        ordered.unwrap_or(Err(CallError::NotLeader { leader: None }))
     }
 
     async fn remove_member(&self, caller: &PeerIdentity, member: MetadId) -> Result<(), CallError> {

@@ -28,6 +28,7 @@ pub mod free_space;
 pub mod index;
 pub(crate) mod limit_shortage;
 pub(crate) mod needed_copies;
+pub(crate) mod offers;
 pub mod rebalance;
 pub mod rebuild;
 pub(crate) mod safe_state;

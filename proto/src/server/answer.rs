@@ -70,6 +70,18 @@ impl GrpcService {
             Query::StoredStripes { volume, datafiles } => {
                 Answer::Records(self.retention()?.stored_stripes(volume, &datafiles)?)
             }
+            Query::LostRecords { volume, first } => {
+                Answer::Records(service.lost_records(volume, first)?)
+            }
+            Query::OfferShard {
+                volume,
+                datafile,
+                shard,
+                backend,
+            } => {
+                service.offer_shard(volume, datafile, shard, backend)?;
+                Answer::Done
+            }
             Query::SetAsideTail { volume, state } => {
                 Answer::Tail(self.retention()?.set_aside_tail(volume, state)?)
             }

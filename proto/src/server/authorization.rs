@@ -204,6 +204,7 @@ pub(super) fn permit_query(caller: &PeerIdentity, query: &Query) -> Result<(), M
         | Query::Tail(volume)
         | Query::Forks(volume)
         | Query::StoredStripes { volume, .. }
+        | Query::LostRecords { volume, .. }
         | Query::SetAsideTail { volume, .. }
         | Query::Retention(volume)
         | Query::StorageLimits { volume: Some(volume) }
@@ -216,7 +217,9 @@ pub(super) fn permit_query(caller: &PeerIdentity, query: &Query) -> Result<(), M
             one = [*volume];
             Allowed::Data(&one)
         }
-        Query::Placement { volume, .. } | Query::AccessRules { volume, .. } => Allowed::Volume(*volume),
+        Query::Placement { volume, .. }
+        | Query::OfferShard { volume, .. }
+        | Query::AccessRules { volume, .. } => Allowed::Volume(*volume),
         Query::IssueClientCertificate { volume: Some(volume), .. } => Allowed::Provisioner(*volume),
         Query::BackendShards { .. }
         | Query::Tombstones { .. }

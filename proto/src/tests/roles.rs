@@ -261,6 +261,9 @@ table!(queries: Query;
     Query::Tail(_) => DATA, Query::Tail(own());
     Query::Forks(_) => DATA, Query::Forks(own());
     Query::StoredStripes { .. } => DATA, Query::StoredStripes { volume: own(), datafiles: vec![] };
+    Query::LostRecords { .. } => DATA, Query::LostRecords { volume: own(), first: DatafileId(0) };
+    Query::OfferShard { .. } => VOLUME,
+        Query::OfferShard { volume: own(), datafile: DatafileId(1), shard: 0, backend: BackendId(1) };
     Query::SetAsideTail { .. } => DATA, Query::SetAsideTail { volume: own(), state: None };
     Query::RemovedVolumes => MEMBERS, Query::RemovedVolumes;
     Query::Report(_) => MEMBERS, Query::Report(Box::default());

@@ -145,6 +145,8 @@ wire_oneof!(Query in query;
         ReleasedRecord = AskReleasedRecord { volume, datafile },
         Tombstones = AskTombstones { volume, datafile, backend, shard },
         StoredStripes = AskStoredStripes { volume, datafiles },
+        LostRecords = AskLostRecords { volume, first },
+        OfferShard = AskOfferShard { volume, datafile, shard, backend },
         SetAsideTail = AskSetAsideTail { volume, state },
         ListRecords = AskListRecords { volume, stream, after, limit },
         BackendShards = AskBackendShards { backend, after, limit },

@@ -874,6 +874,8 @@ arb_enum!(Query:
     |r| Self::StorageLimits { volume: Arb::arb(r) },
     |r| Self::Forks(Arb::arb(r)),
     |r| Self::StoredStripes { volume: Arb::arb(r), datafiles: Arb::arb(r) },
+    |r| Self::LostRecords { volume: Arb::arb(r), first: Arb::arb(r) },
+    |r| Self::OfferShard { volume: Arb::arb(r), datafile: Arb::arb(r), shard: Arb::arb(r), backend: Arb::arb(r) },
     |r| Self::SetAsideTail { volume: Arb::arb(r), state: Arb::arb(r) },
     |r| Self::Tombstones { volume: Arb::arb(r), datafile: Arb::arb(r), backend: Arb::arb(r), shard: Arb::arb(r) },
     |r| Self::ReleasedRecord { volume: Arb::arb(r), datafile: Arb::arb(r) },

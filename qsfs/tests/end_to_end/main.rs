@@ -42,6 +42,7 @@ mod link_limits;
 mod linux_mount;
 mod location_failure;
 mod losses;
+mod lost_shards;
 mod manual_cluster;
 mod manual_setup;
 mod metad_backup;

@@ -358,7 +358,7 @@ fn enable_repair_controls(consensus: &Consensus) -> Result<Option<Command>, KvEr
 }
 
 /// Sends orders to agents. Returns the command of a decision that must be committed instead.
-fn execute(term: &mut LeaderTerm, decision: Decision, now_ms: u64) -> Option<Command> {
+pub(crate) fn execute(term: &mut LeaderTerm, decision: Decision, now_ms: u64) -> Option<Command> {
     match decision {
         Decision::SetVerdicts(verdicts) => {
             for (backend, verdict) in &verdicts {

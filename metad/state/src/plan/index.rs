@@ -605,6 +605,30 @@ impl Index {
         self.assessments.get(name)
     }
 
+    /// The datafiles from `first` on that cannot be read, and have a shard to rebuild.
+    pub(super) fn lost(
+        &self,
+        volume: VolumeId,
+        first: DatafileId,
+    ) -> impl Iterator<Item = DatafileId> {
+        let is_lost = |one: Assessment| one.unreadable && one.to_rebuild > 0;
+        let all = &self.assessments;
+        let has_any = self
+            .health
+            .get(&volume)
+            .is_some_and(|health| health.unreadable > 0);
+        all.runs
+            .range((volume, first.0 / RUN)..=(volume, u64::MAX))
+            .take_while(move |_| has_any)
+            .filter(move |(_, run)| {
+                run.kinds
+                    .iter()
+                    .any(|kind| is_lost(all.kinds[*kind as usize]))
+            })
+            .flat_map(|((_, run), _)| (0..RUN).map(move |bit| DatafileId(run * RUN + bit)))
+            .filter(move |id| *id >= first && all.get((volume, *id)).is_some_and(is_lost))
+    }
+
     /// Whether a record belongs to a volume that is kept, and needs no repair.
     pub(super) fn is_healthy(&self, name: RecordName) -> bool {
         let assessment = self.assessments.get(name);

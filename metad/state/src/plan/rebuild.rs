@@ -563,6 +563,22 @@ impl Targets<'_> {
     }
 }
 
+/// Whether the backend of a job may get its shard now.
+pub(super) fn is_target<K: Kv>(
+    state: &State<K>,
+    index: &Index,
+    facts: &Facts,
+    job: &RebuildJob,
+) -> Result<bool, KvError> {
+    let targets = Targets {
+        index,
+        facts,
+        deleting: ordered_deletions(state.tombstone_of(&job.record)?.as_ref()),
+        avoided: BTreeSet::new(),
+    };
+    Ok(targets.accepts(job.to, Some(job.shard)))
+}
+
 fn accepts_more_rebuilds(
     load: &BTreeMap<BackendId, usize>,
     to: BackendId,

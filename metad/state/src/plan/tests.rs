@@ -4,6 +4,7 @@
 mod absences;
 mod early_deletions;
 mod needed_copies;
+mod offers;
 mod rebalancing;
 mod sick_disks;
 mod stopgaps;

@@ -237,6 +237,9 @@ impl Target {
             Query::ReleasedRecord { .. } => Hits, Query::ReleasedRecord { volume, datafile };
             Query::Forks(_) => Hits, Query::Forks(volume);
             Query::StoredStripes { .. } => Hits, Query::StoredStripes { volume, datafiles: vec![datafile] };
+            Query::LostRecords { .. } => Hits, Query::LostRecords { volume, first: after };
+            Query::OfferShard { .. } => Harmless,
+                Query::OfferShard { volume, datafile, shard: 0, backend: self.backend.id };
             Query::SetAsideTail { .. } => Hits, Query::SetAsideTail { volume, state: None };
             Query::Tombstones { .. } => Hits,
                 Query::Tombstones { volume, datafile, backend: self.backend.id, shard: 0 };

@@ -12,7 +12,7 @@ use crate::session::mount::Mount;
 use crate::session::renewal::{KeptLease, LeaseRenewal};
 use crate::session::task::SessionTask;
 use crate::session::view::VolumeView;
-use crate::session::{Session, keys, reencoded, verification};
+use crate::session::{Session, healing, keys, reencoded, verification};
 use crate::tail::replicator::Replicator;
 use parking_lot::Mutex;
 use qsfs_fs::filesystem::{Caller, FsError};
@@ -58,7 +58,7 @@ struct PushTasks {
     push: SessionTask<()>,
     replicator: SessionTask<Replicator>,
     /// Keeps the records of metad and the saved records in agreement.
-    records: SessionTask<Option<((), ())>>,
+    records: SessionTask<Option<((), (), ())>>,
 }
 
 impl RoleOwner {
@@ -345,7 +345,8 @@ impl Session {
             log,
             self.filesystem.is_shared(),
         );
-        let records = futures::future::join(
+        let records = futures::future::join3(
+            healing::run(context.clone(), Arc::clone(mount)),
             verification::run(context.clone(), Arc::clone(mount)),
             reencoded::run(context.clone(), Arc::clone(mount)),
         );
