@@ -35,6 +35,10 @@ impl DatafileStore {
                 bytes = report.bytes,
                 "a datafile is damaged"
             );
+            // The reader of a datafile also reports a sector that gives an I/O error as damage.
+            let path = report.path.display();
+            let reason = format!("{path} is unreadable or damaged at byte {}", report.offset);
+            self.observer.note_failure(&reason);
             if damaged.len() < DAMAGE_REPORTS_MAX {
                 damaged.push(report);
             }

@@ -143,3 +143,18 @@ fn an_append_that_cannot_be_undone_stops_the_namespace() {
     );
     assert!(namespace.take_disk_events().error.is_some());
 }
+
+#[test]
+fn a_damaged_value_is_one_error_of_the_disk_however_often_it_is_read() {
+    let media = SimMedia::new();
+    let (_engine, namespace) = opened(&media);
+    set(&namespace, b"key", b"a value").unwrap();
+    let path = std::path::Path::new(super::DIR).join("00000000.zdb");
+    let contents = media.contents(&path).unwrap();
+    let offset = contents.windows(7).position(|bytes| bytes == b"a value");
+    media.flip(&path, offset.unwrap() as u64, 1);
+    for is_new in [true, false] {
+        namespace.get_blocking(b"key").unwrap_err();
+        assert_eq!(namespace.take_disk_events().error.is_some(), is_new);
+    }
+}
