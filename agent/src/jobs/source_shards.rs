@@ -471,7 +471,7 @@ impl SourceShards {
         for (index, shard) in (0u32..).zip(&self.record.shards) {
             let differs = seen
                 .shard(index as usize)
-                .is_some_and(|hash| hash != shard.hash);
+                .is_some_and(|hash| !shard.hash.admits(hash));
             if differs && !learned.excluded.contains(&index) {
                 learned.excluded.push(index);
                 learned.findings.insert(index, ShardState::Corrupt);

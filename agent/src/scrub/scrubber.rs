@@ -428,7 +428,8 @@ pub(crate) async fn verify_shard(
         hashes.add(&header);
     }
     let expected = record.shards.get(shard as usize).map(|slot| slot.hash);
-    if hashes.shard(shard as usize) != expected {
+    let both = expected.zip(hashes.shard(shard as usize));
+    if !both.is_some_and(|(expected, found)| expected.admits(found)) {
         let state = ShardState::Corrupt;
         return Err(PieceProblem::Corrupt(format!(
             "{state:?}: every piece verifies, but the hash of the shard differs from the record"

@@ -15,6 +15,18 @@ pub enum ShardState {
     Corrupt,
 }
 
+impl ShardHash {
+    /// Stands for a hash that a recovery could not compute, because too little of the stripe was left.
+    #[doc(hidden)]
+    pub const UNKNOWN: Self = Self::from_bytes(*b"QSFS: this shard hash is unknown");
+
+    /// Whether a shard with the hash `found` fits this hash of a record.
+    #[doc(hidden)]
+    pub fn admits(self, found: Self) -> bool {
+        self == found || self == Self::UNKNOWN
+    }
+}
+
 /// One shard of a stripe.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Shard {

@@ -125,7 +125,7 @@ impl ObjectHashes {
         match self
             .expected
             .as_ref()
-            .is_none_or(|expected| expected.get(shard) == Some(&hash))
+            .is_none_or(|expected| expected.get(shard).is_some_and(|one| one.admits(hash)))
         {
             true => Ok(()),
             false => Err(MirrorError::WrongShard(shard)),

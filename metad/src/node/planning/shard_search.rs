@@ -327,7 +327,10 @@ impl BackendSearch<'_> {
         mut missing: Vec<u32>,
     ) -> usize {
         let mut copies = locate(&self.clients, stripe, &self.backends).await;
-        copies.retain(|copy| copy.hash == Some(record.shards[copy.shard as usize].hash));
+        copies.retain(|copy| {
+            copy.hash
+                .is_some_and(|hash| record.shards[copy.shard as usize].hash.admits(hash))
+        });
         // A swap is refused while its backend still seems to have another shard, so each copy is tried twice.
         for copy in [&copies[..], &copies[..]].concat() {
             let swap = Mutation::SwapShard {

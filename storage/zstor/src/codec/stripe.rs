@@ -451,7 +451,7 @@ impl ShardRebuilder {
     pub fn verify(&self) -> Result<(), RebuildError> {
         match self.hashes.shard(self.shard as usize) {
             None => Err(RebuildError::Incomplete(self.shard)),
-            Some(hash) if hash == self.expected => Ok(()),
+            Some(hash) if self.expected.admits(hash) => Ok(()),
             Some(_) => Err(RebuildError::HashMismatch(self.shard)),
         }
     }
