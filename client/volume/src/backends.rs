@@ -86,6 +86,11 @@ pub trait PieceStore: Send + Sync + 'static {
         let value = self.get_as(class, key).await?;
         Ok(value.map(|value| qsfs_zdb::part_of(&value, &part)))
     }
+    /// Like [`Self::get_as`], but may also return a damaged value.
+    #[doc(hidden)]
+    async fn get_unverified(&self, class: Class, key: &[u8]) -> Result<Option<Bytes>, ClientError> {
+        self.get_as(class, key).await
+    }
     /// Like [`Self::set`], as traffic of this class.
     async fn set_as(&self, _class: Class, key: &[u8], value: Bytes) -> Result<(), ClientError> {
         self.set(key, value).await
@@ -174,6 +179,10 @@ impl PieceStore for ZdbClient {
         part: Range<usize>,
     ) -> Result<Option<Bytes>, ClientError> {
         Self::get_part(&self.with_class(class), key, part).await
+    }
+
+    async fn get_unverified(&self, class: Class, key: &[u8]) -> Result<Option<Bytes>, ClientError> {
+        Self::get_unverified(&self.with_class(class), key).await
     }
 
     async fn set_as(&self, class: Class, key: &[u8], value: Bytes) -> Result<(), ClientError> {

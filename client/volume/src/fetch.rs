@@ -20,6 +20,7 @@
 mod ahead;
 pub mod byte_cache;
 mod choice;
+mod damaged_rows;
 pub mod flights;
 mod local;
 mod object;
@@ -198,6 +199,7 @@ pub struct Fetcher {
     cache: OnceLock<Arc<Cache>>,
     reachability: reach::Reachability,
     pieces: pieces::Pieces,
+    damaged_rows: damaged_rows::DamagedRows,
     ahead: Arc<tokio::sync::Semaphore>,
     /// The read-ahead that waits for the header of each datafile.
     announced: Mutex<HashMap<DatafileId, Vec<ahead::Announcement>>>,
@@ -237,6 +239,7 @@ impl Fetcher {
             cache: OnceLock::new(),
             reachability: reach::Reachability::default(),
             pieces: pieces::Pieces::new(),
+            damaged_rows: damaged_rows::DamagedRows::default(),
             ahead: Arc::new(tokio::sync::Semaphore::new(READ_AHEAD_MAX)),
             announced: Mutex::default(),
             counters: FetchCounters::default(),
@@ -363,14 +366,7 @@ impl Fetcher {
                 self.read_ahead(class, &object, groups.clone());
                 groups.map(|group| object.group(group)).collect()
             });
-        let read = async |chunks: Chunks| {
-            let held = object.plain_range(&chunks);
-            let index = |at: u64| {
-                usize::try_from(at.clamp(held.start, held.end) - held.start).unwrap_or(usize::MAX)
-            };
-            let plain = self.plaintext(class, &object, chunks).await?;
-            Ok::<_, FetchError>(plain.slice(index(offset)..index(end)))
-        };
+        let read = |chunks: Chunks| self.read_within(class, &object, chunks, offset..end);
         let parts = futures::future::try_join_all(wanted.into_iter().map(read)).await?;
         Ok(match &parts[..] {
             [only] => only.clone(),
@@ -510,12 +506,23 @@ impl Fetcher {
             self.backends.connect_ahead(Class::Read, holders.clone());
             self.backends.connect_ahead(Class::ReadAhead, holders);
         }
+        let object = Arc::new(Object::without_header(record)?);
+        let object = Arc::new(self.with_header(class, object).await?);
+        self.keep(id, &object);
+        Ok(object)
+    }
+
+    /// Reads the header of an object from intact pieces.
+    async fn read_header(
+        self: &Arc<Self>,
+        class: Class,
+        object: Arc<Object>,
+    ) -> Result<Object, FetchError> {
         // A journal is read whole, so the rest of the header's piece is needed too.
-        let transfer = match record.stream {
+        let transfer = match object.record().stream {
             Stream::Data => Transfer::Parts,
             Stream::Meta => Transfer::Pieces,
         };
-        let object = Arc::new(Object::without_header(record)?);
         let range = 0..object.stripe().object_header_bytes() as u64;
         let (object, bytes) = self
             .read_object(object, range.clone(), class, transfer)
@@ -525,17 +532,14 @@ impl Fetcher {
             let opened = object.open_header(&key, &parts.concat());
             std::future::ready(opened.map_err(FetchError::Header))
         };
-        let opened = match open(bytes).await {
-            Ok(opened) => opened,
+        match open(bytes).await {
+            Ok(opened) => Ok(opened),
             // The key is wrong, or a piece is damaged or forged.
             Err(first) => {
                 let second = self.read_around_forgery(&object, range, class, open).await;
-                second.ok_or(first)?
+                second.ok_or(first)
             }
-        };
-        let object = Arc::new(opened);
-        self.keep(id, &object);
-        Ok(object)
+        }
     }
 
     fn keep(&self, id: DatafileId, object: &Arc<Object>) {

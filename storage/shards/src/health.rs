@@ -69,9 +69,21 @@ impl StripeHealth {
 
     /// Whether these bytes of the object can be read or reconstructed.
     pub fn can_read(&self, range: Range<u64>) -> bool {
+        self.has_pieces_for(range, |fault| fault.is_none())
+    }
+
+    /// Whether these bytes of the object may be readable with the help of corrupt pieces.
+    #[doc(hidden)]
+    pub fn has_remains_of(&self, range: Range<u64>) -> bool {
+        self.has_pieces_for(range, |fault| {
+            matches!(fault, None | Some(PieceFault::Corrupt))
+        })
+    }
+
+    fn has_pieces_for(&self, range: Range<u64>, counts: fn(Option<&PieceFault>) -> bool) -> bool {
         let layout = self.stripe.layout();
         layout.locate(range).iter().all(|slice| {
-            let is_good = |shard: &&BTreeMap<_, _>| !shard.contains_key(&slice.piece);
+            let is_good = |shard: &&BTreeMap<_, _>| counts(shard.get(&slice.piece));
             is_good(&&self.bad[slice.shard])
                 || self.bad.iter().filter(is_good).count() >= layout.geometry().data()
         })
@@ -184,7 +196,7 @@ impl<'a> Findings<'a> {
             if self
                 .hashes
                 .shard(index)
-                .is_some_and(|hash| hash != shard.hash)
+                .is_some_and(|hash| !shard.hash.admits(hash))
             {
                 let rows = 0..self.stripe.layout().pieces_per_shard();
                 self.bad[index].extend(rows.map(|row| (row, PieceFault::Corrupt)));

@@ -10,6 +10,7 @@ pub mod internal;
 mod known;
 mod object;
 mod progress;
+mod remains;
 pub mod scan;
 mod source;
 pub mod stripes;

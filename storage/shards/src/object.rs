@@ -1,14 +1,15 @@
 //! Whole objects: encrypts and stores them, reads and decrypts them, and deletes them.
 
-use crate::{ShardClients, ShardsError};
+use crate::{PieceFault, ShardClients, ShardsError};
 use bytes::Bytes;
 use futures::future::{join_all, try_join_all};
 use parking_lot::Mutex;
 use qsfs_zstor::codec::{
     CHUNK_BYTES, ChunkOpener, ChunkSealer, EncodedPiece, ObjectHeader, ObjectIds, PIECE_BYTES,
-    PieceRef, ReadPlan, ShardHashes, Stripe, StripeEncoder,
+    PieceRef, ReadPlan, ShardHashes, Stripe, StripeEncoder, TooFewShards,
 };
 use qsfs_zstor::id::BackendId;
+use qsfs_zstor::internal::StripeRemains;
 use qsfs_zstor::key::VolumeKey;
 use qsfs_zstor::policy::Geometry;
 use qsfs_zstor::record::{EncodingRecord, Shard};
@@ -18,6 +19,13 @@ use std::ops::Range;
 
 /// The verified payloads of pieces, by shard and row.
 pub(crate) type Pieces = BTreeMap<PieceRef, Bytes>;
+
+/// Why a range cannot be read from intact pieces.
+struct RangeFailure {
+    too_few: TooFewShards,
+    /// Whether a piece was corrupt, so that parts of it may still be of use.
+    has_met_damage: bool,
+}
 
 fn index(offset: u64) -> usize {
     usize::try_from(offset).unwrap_or(usize::MAX)
@@ -137,6 +145,8 @@ pub struct ObjectReader {
     opener: ChunkOpener,
     /// The pieces of the row in which the last read ended. The next chunk begins in one of them.
     last_pieces: Mutex<Pieces>,
+    /// The damaged rows that were read last.
+    remains: Mutex<StripeRemains>,
 }
 
 impl ObjectReader {
@@ -149,12 +159,23 @@ impl ObjectReader {
         let stripe = Stripe::of(record)?;
         let range = 0..stripe.object_header_bytes() as u64;
         let mut pieces = Pieces::new();
-        let bytes = clients.read(record, range, &mut pieces).await?;
+        let mut remains = StripeRemains::new(stripe);
+        let bytes = match clients
+            .read(record, &stripe, range.clone(), &mut pieces)
+            .await
+        {
+            Err(failure) if failure.has_met_damage => {
+                clients.fetch_remains(record, range, &mut remains).await;
+                remains.authentic_header(key).ok_or(failure.too_few)?
+            }
+            read => read.map_err(|failure| failure.too_few)?,
+        };
         let (header, key) = stripe.open_header(key, &bytes)?;
         Ok(Self {
             opener: ChunkOpener::new(&key, header.ids()),
             header,
             last_pieces: Mutex::new(pieces),
+            remains: Mutex::new(remains),
         })
     }
 
@@ -179,8 +200,23 @@ impl ObjectReader {
         chunks: Range<u32>,
     ) -> Result<Vec<u8>, ShardsError> {
         let range = self.header.object_range(chunks.clone());
+        let is_damaged = self.remains.lock().has_damage_in(range.clone());
+        if is_damaged
+            && let Some(plain) = self
+                .chunks_from_remains(clients, record, chunks.clone())
+                .await
+        {
+            return Ok(plain);
+        }
+        let stripe = Stripe::of(record)?;
         let mut pieces = self.last_pieces.lock().clone();
-        let mut cipher = clients.read(record, range, &mut pieces).await?;
+        let mut cipher = match clients.read(record, &stripe, range, &mut pieces).await {
+            Err(failure) if failure.has_met_damage && !is_damaged => {
+                let plain = self.chunks_from_remains(clients, record, chunks).await;
+                return Ok(plain.ok_or(failure.too_few)?);
+            }
+            read => read.map_err(|failure| failure.too_few)?,
+        };
         *self.last_pieces.lock() = pieces;
         let plain_bytes = chunks.clone().map(|at| self.header.plain_bytes_of(at));
         let mut plain = Vec::with_capacity(plain_bytes.sum());
@@ -199,6 +235,24 @@ impl ObjectReader {
         }
         Ok(plain)
     }
+
+    /// Reads chunks with the help of damaged pieces. Returns `None` unless all of them authenticate.
+    async fn chunks_from_remains(
+        &self,
+        clients: &ShardClients,
+        record: &EncodingRecord,
+        chunks: Range<u32>,
+    ) -> Option<Vec<u8>> {
+        let mut remains = self.remains.lock().clone();
+        let mut plain = Vec::new();
+        for chunk in chunks {
+            let range = self.header.object_range(chunk..chunk + 1);
+            clients.fetch_remains(record, range, &mut remains).await;
+            self.remains.lock().clone_from(&remains);
+            plain.extend(remains.open_chunk(&self.header, &self.opener, chunk)?);
+        }
+        Some(plain)
+    }
 }
 
 impl ShardClients {
@@ -207,10 +261,11 @@ impl ShardClients {
     async fn read(
         &self,
         record: &EncodingRecord,
+        stripe: &Stripe,
         range: Range<u64>,
         pieces: &mut Pieces,
-    ) -> Result<Vec<u8>, ShardsError> {
-        let stripe = Stripe::of(record)?;
+    ) -> Result<Vec<u8>, RangeFailure> {
+        let mut has_met_damage = false;
         let slices = stripe.layout().locate(range.clone());
         pieces.retain(|piece, _| slices.iter().any(|slice| slice.piece == piece.piece));
         let mut plan = ReadPlan::new(stripe.layout(), range);
@@ -218,7 +273,10 @@ impl ShardClients {
             plan.supply(*piece, payload.clone());
         }
         loop {
-            let needed = plan.needed()?;
+            let needed = plan.needed().map_err(|too_few| RangeFailure {
+                too_few,
+                has_met_damage,
+            })?;
             if needed.is_empty() {
                 let last_row = slices.last().map(|slice| slice.piece);
                 pieces.retain(|piece, _| Some(piece.piece) == last_row);
@@ -227,7 +285,7 @@ impl ShardClients {
             let read = |PieceRef { shard, piece }| {
                 self.piece(
                     record.shards[shard].backend,
-                    &stripe,
+                    stripe,
                     stripe.piece_key(u32::try_from(shard).unwrap_or(u32::MAX), piece),
                 )
             };
@@ -241,7 +299,10 @@ impl ShardClients {
                         plan.supply(piece, payload.clone());
                         pieces.insert(piece, payload);
                     }
-                    Err(_) => plan.fail(piece),
+                    Err(fault) => {
+                        has_met_damage |= fault == PieceFault::Corrupt;
+                        plan.fail(piece);
+                    }
                 }
             }
         }

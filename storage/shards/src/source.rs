@@ -11,6 +11,9 @@ pub trait PieceSource: Send + Sync {
     /// Reads a piece and verifies its checksums. Returns its header and its payload.
     fn piece(&self, key: PieceKey) -> BoxFuture<'_, Result<(PieceHeader, Bytes), PieceFault>>;
 
+    /// Reads the value of a piece even if it is damaged, with zeros where the disk cannot be read.
+    fn unverified(&self, key: PieceKey) -> BoxFuture<'_, Option<Bytes>>;
+
     /// Reads the first bytes of a piece, which should be its header.
     fn start(&self, key: PieceKey) -> BoxFuture<'_, Result<Bytes, PieceFault>>;
 

@@ -290,6 +290,18 @@ impl ZdbClient {
         }
     }
 
+    /// Get a value even if it is damaged, with zeros where the disk cannot be read. The caller must authenticate what
+    /// it uses. A server that is no agent, or an older agent, is asked with GET, and may refuse a damaged value.
+    #[doc(hidden)]
+    pub async fn get_unverified(&self, key: &[u8]) -> Result<Option<Bytes>, ClientError> {
+        let length = crate::engine::VALUE_BYTES_MAX.to_string();
+        let request = Request::new(&[b"GETPART", key, b"0", length.as_bytes(), b"UNVERIFIED"]);
+        match self.read("GETPART", request, GET_ANSWER_BYTES).await {
+            Err(ClientError::Refused { .. }) => self.get(key).await,
+            outcome => outcome,
+        }
+    }
+
     async fn read(
         &self,
         command: &str,

@@ -19,6 +19,7 @@
 //!   [`EngineError::Gone`].
 
 mod append;
+pub(crate) mod bad_sectors;
 mod catalog;
 mod commit;
 mod compact;

@@ -19,6 +19,7 @@ mod object;
 mod read_plan;
 mod recover;
 mod reed_solomon;
+pub(crate) mod remains;
 pub(crate) mod spare_buffers;
 mod stripe;
 

@@ -7,6 +7,7 @@ use futures::future::{BoxFuture, FutureExt};
 use qsfs_shards::internal::PieceSource;
 use qsfs_shards::{PieceFault, ShardClients};
 use qsfs_zdb::client::{ClientError, ScanEntry, ScanPage};
+use qsfs_zdb::internal::read_around_bad_sectors;
 use qsfs_zstor::codec::Stripe;
 use qsfs_zstor::id::{BackendId, ShardHash};
 use qsfs_zstor::piece::{PIECE_BYTES_MAX, PIECE_HEADER_BYTES, PieceHeader, PieceKey, verify_piece};
@@ -155,6 +156,26 @@ impl DiskPieces {
         }
     }
 
+    /// Reads what is left of a damaged copy.
+    async fn read_damaged(&self, place: PiecePlace) -> Option<Bytes> {
+        let disk = &self.index.disks[place.disk];
+        let _turn = disk.turn.lock().await;
+        if disk.is_silent.load(Ordering::Relaxed) {
+            return None;
+        }
+        let path = disk.namespace.path_of(place.file);
+        let reading = spawn_blocking(move || {
+            let file = File::open(path).ok()?;
+            let bytes = (PIECE_HEADER_BYTES + PIECE_BYTES_MAX).min(place.bytes as usize);
+            Some(read_around_bad_sectors(place.offset, bytes, |at, block| {
+                file.read_exact_at(block, place.offset + at as u64).is_ok()
+            }))
+        });
+        // Several bad sectors may take this long together, so the disk does not count as silent.
+        let read = tokio::time::timeout(SILENCE_MAX, reading).await;
+        read.ok()?.ok()?.map(Bytes::from)
+    }
+
     fn page_after(&self, mut last: Option<StripeKey>) -> Result<Option<ScanPage>, ScratchError> {
         let disk = self.disks.start;
         let mut entries = Vec::new();
@@ -184,6 +205,28 @@ impl PieceSource for DiskPieces {
         };
         self.read(key, PIECE_HEADER_BYTES + PIECE_BYTES_MAX, verify)
             .boxed()
+    }
+
+    fn unverified(&self, key: PieceKey) -> BoxFuture<'_, Option<Bytes>> {
+        async move {
+            let verify = |_, value: Bytes| verify_piece(&value).is_ok().then_some(value);
+            if let Ok(intact) = self
+                .read(key, PIECE_HEADER_BYTES + PIECE_BYTES_MAX, verify)
+                .await
+            {
+                return Some(intact);
+            }
+            let places = self.index.places(StripeKey::of(key)).ok()?;
+            for &place in places.get(&(key.shard, key.piece))? {
+                if self.disks.contains(&place.disk)
+                    && let Some(value) = self.read_damaged(place).await
+                {
+                    return Some(value);
+                }
+            }
+            None
+        }
+        .boxed()
     }
 
     fn start(&self, key: PieceKey) -> BoxFuture<'_, Result<Bytes, PieceFault>> {

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use qsfs_zstor::codec::{ChunkError, ChunkOpener, ObjectError, ObjectHeader, Stripe, StripeError};
 use qsfs_zstor::id::DatafileId;
-use qsfs_zstor::internal::SpareBuffers;
+use qsfs_zstor::internal::{SpareBuffers, StripeRemains};
 use qsfs_zstor::key::VolumeKey;
 use qsfs_zstor::record::EncodingRecord;
 use std::borrow::Cow;
@@ -190,6 +190,13 @@ impl Object {
             true => spare.lend(plain),
             false => plain.into(),
         })
+    }
+
+    /// Decrypts chunks from what is left of their rows. Returns `None` unless all of them authenticate.
+    pub(super) fn open_remains(&self, chunks: Chunks, remains: &StripeRemains) -> Option<Vec<u8>> {
+        let OpenedHeader { header, opener, .. } = self.opened();
+        let opened = chunks.map(|chunk| remains.open_chunk(header, opener, chunk));
+        Some(opened.collect::<Option<Vec<_>>>()?.concat())
     }
 
     /// Returns the state that recognises sequential reads of the object.

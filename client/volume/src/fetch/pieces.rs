@@ -172,7 +172,10 @@ impl Fetcher {
                 let check = Arc::clone(self).check_missing_shard(Arc::clone(object), piece.shard);
                 tokio::spawn(check.in_current_span());
             }
-            PieceFailure::Corrupt(_) => self.report(object, piece.shard, ShardState::Corrupt),
+            PieceFailure::Corrupt(_) => {
+                self.damaged_rows.note_corrupt(object, piece.piece);
+                self.report(object, piece.shard, ShardState::Corrupt);
+            }
         }
     }
 

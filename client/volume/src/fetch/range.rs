@@ -231,7 +231,11 @@ impl Fetcher {
         let mut parts = Vec::new();
         let mut is_degraded = false;
         for (slice, delivery) in slices.into_iter().zip(awaited) {
-            let delivery = delivery.await.map_err(|_| FetchError::Lost)??;
+            let delivery = delivery.await.map_err(|_| FetchError::Lost)?;
+            if without.is_empty() && matches!(delivery, Err(FetchError::TooFewShards(..))) {
+                self.damaged_rows.note_too_few(object, slice.piece);
+            }
+            let delivery = delivery?;
             is_degraded |= delivery.degraded;
             parts.push(bytes_of(object, slice, transfer, delivery).await?);
         }

@@ -427,3 +427,51 @@ async fn chunks_in_memory_stay_right_when_a_datafile_gets_another_chunk_size() {
         .unwrap();
     assert!(read == plain[DATA_CHUNK_BYTES as usize..][..100]);
 }
+
+/// Flips a byte at these offsets in the first pieces of these shards, and reads all chunks while these backends are
+/// down. Returns the chunks that fail.
+async fn chunks_lost_by(flips: &[(u32, usize)], down: &[u64]) -> Vec<u64> {
+    let cluster = FakeCluster::new("4+2", 0, 2);
+    let (plain, stripe) = store(&cluster, 3_000_000);
+    for &(shard, offset) in flips {
+        let key = stripe.piece_key(shard, 0).to_bytes().to_vec();
+        let key = (BackendId(u64::from(shard) + 1), key);
+        let mut damaged = cluster.0.lock().pieces[&key].to_vec();
+        damaged[offset] ^= 1;
+        cluster.0.lock().pieces.insert(key, damaged.into());
+    }
+    cluster.set_trouble(down, Some(Trouble::Down));
+    let fetcher = fetcher(&cluster, cluster.clone()).await;
+    let read = async |(chunk, part): (u64, &[u8])| {
+        let offset = chunk * u64::from(DATA_CHUNK_BYTES);
+        let found = fetcher
+            .read(ID, offset, part.len().try_into().unwrap())
+            .await;
+        found
+            .map(|found| assert!(found == part))
+            .err()
+            .map(|_| chunk)
+    };
+    let reads = (0..).zip(plain.chunks(DATA_CHUNK_BYTES as usize)).map(read);
+    futures::future::join_all(reads)
+        .await
+        .into_iter()
+        .flatten()
+        .collect()
+}
+
+/// One bad byte in a row without parity cost every group of chunks that touched its piece.
+#[tokio::test]
+async fn damage_in_the_last_pieces_of_a_row_costs_only_its_chunks() {
+    let (in_data, in_parity, in_piece_header, scattered) = tokio::join!(
+        chunks_lost_by(&[(0, 100_000)], &[5, 6]),
+        chunks_lost_by(&[(4, 100_000)], &[1, 6]),
+        chunks_lost_by(&[(0, 20)], &[5, 6]),
+        chunks_lost_by(
+            &[(0, 100_000), (4, 100_000), (5, 300_000), (1, 500_000)],
+            &[]
+        ),
+    );
+    assert_eq!([in_data, in_parity], [[1], [1]]);
+    assert_eq!([in_piece_header, scattered], [[0_u64; 0]; 2]);
+}

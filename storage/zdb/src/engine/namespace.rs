@@ -219,6 +219,15 @@ impl Namespace {
             .inspect_err(|error| store.observer.note_error(error))
     }
 
+    /// Read what is left of a value, without verifying it. Blocks the current thread.
+    pub(crate) fn get_unverified(&self, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
+        let shared = &self.shared;
+        shared.check_readable()?;
+        shared
+            .disk_waits
+            .during(|| shared.store.get_unverified(key))
+    }
+
     /// The length of a value, or 0 if its datafile is known to have lost it. Reads no datafile.
     pub(crate) fn readable_bytes(&self, key: &[u8]) -> Result<Option<u32>, EngineError> {
         self.shared.store.readable_bytes(key)

@@ -2,6 +2,7 @@
 //! expected entry.
 
 use super::EngineError;
+use super::bad_sectors::read_around_bad_sectors;
 use super::damage::DamageReport;
 use super::entry::{EntryHeader, header_bytes};
 use super::index::{EntryLocation, IndexEntry};
@@ -9,7 +10,7 @@ use super::series::{LARGE_VALUE_BYTES, RecentRuns, prefix_of, runs_of};
 use super::store::{DatafileStore, StoreState, file_name};
 use bytes::Bytes;
 use parking_lot::Mutex;
-use qsfs_disk::datafile::{DatafileError, DatafileReader, Frame, frame_bytes};
+use qsfs_disk::datafile::{DatafileError, DatafileReader, FRAME_HEADER_BYTES, Frame, frame_bytes};
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Instant;
@@ -169,6 +170,28 @@ impl DatafileStore {
             }
             Some(Err(error)) => Err(error.into()),
         }
+    }
+
+    /// Read a value without verifying it. It has zeros where the disk cannot be read, and is empty if its datafile is
+    /// missing.
+    pub(super) fn get_unverified(&self, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
+        let state = self.state.read();
+        let Some(entry) = state.index.get(key)? else {
+            return Ok(None);
+        };
+        let expected = ExpectedEntry::of(&state, key, &entry);
+        drop(state);
+        let Some(reader) = expected.reader else {
+            return Ok(Some(Bytes::new()));
+        };
+        let frame = expected.location.offset;
+        let offset = frame + FRAME_HEADER_BYTES + expected.header_bytes as u64;
+        let value = read_around_bad_sectors(offset, entry.value_bytes as usize, |at, block| {
+            reader
+                .read_unverified(frame, expected.header_bytes + at, block)
+                .is_ok()
+        });
+        Ok(Some(value.into()))
     }
 
     /// The length of a value, or 0 if its datafile is missing or ends before the value does.

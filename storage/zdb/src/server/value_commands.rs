@@ -63,6 +63,8 @@ pub(super) struct Values {
     /// The bytes of each value that are sent, if not all.
     part: Option<Range<usize>>,
     pattern: ReadPattern,
+    /// Whether a damaged value is an error. Otherwise what is left of it is sent.
+    verifies: bool,
 }
 
 impl Values {
@@ -75,7 +77,14 @@ impl Values {
 
     /// Read the value of a key as a reply.
     pub(super) async fn read(&self, key: &[u8]) -> Result<RespValue, EngineError> {
-        let value = self.namespace.get_as(key, self.pattern).await?;
+        let value = if self.verifies {
+            self.namespace.get_as(key, self.pattern).await?
+        } else {
+            let namespace = Arc::clone(&self.namespace);
+            let key = key.to_vec();
+            let read = tokio::task::spawn_blocking(move || namespace.get_unverified(&key));
+            read.await.unwrap_or(Err(EngineError::Closed))?
+        };
         let sent = |value: Bytes| match &self.part {
             Some(part) => crate::part_of(&value, part),
             None => value,
@@ -153,16 +162,23 @@ pub(super) fn get(
         array: false,
         part: None,
         pattern: session.read_pattern(),
+        verifies: true,
     }))
 }
 
-/// `GETPART key offset length`. The whole value is read and verified, so damage is found as by GET.
+/// `GETPART key offset length`. The whole value is read and verified, so damage is found as by GET. Agents also
+/// accept a last argument `UNVERIFIED`, because their clients authenticate what they read.
 pub(super) fn get_part(
     session: &ClientSession,
     request: &[Bytes],
 ) -> Result<CommandResponse, RespValue> {
-    let [_, key, offset, length] = request else {
-        return Err(RespValue::error("Unexpected arguments"));
+    let is_agent = session.server.config.agent.is_some();
+    let (key, offset, length, verifies) = match request {
+        [_, key, offset, length] => (key, offset, length, true),
+        [_, key, offset, length, mode] if is_agent && mode.eq_ignore_ascii_case(b"UNVERIFIED") => {
+            (key, offset, length, false)
+        }
+        _ => return Err(RespValue::error("Unexpected arguments")),
     };
     let number = |text: &Bytes| {
         let number = std::str::from_utf8(text)
@@ -175,6 +191,7 @@ pub(super) fn get_part(
         keys: vec![key_argument(key)?.clone()],
         part: Some(start..start.saturating_add(number(length)?)),
         pattern: ReadPattern::Single,
+        verifies,
         namespace: Arc::clone(session.current()?),
         array: false,
     }))
@@ -197,6 +214,7 @@ pub(super) fn mget(
         array: true,
         part: None,
         pattern: session.read_pattern(),
+        verifies: true,
     }))
 }
 

@@ -1,0 +1,57 @@
+//! Fetches pieces without verifying them, for the chunks that a damaged row still has.
+
+use crate::ShardClients;
+use bytes::Bytes;
+use futures::future::join_all;
+use qsfs_zdb::client::ClientError;
+use qsfs_zstor::codec::PieceRef;
+use qsfs_zstor::id::BackendId;
+use qsfs_zstor::internal::StripeRemains;
+use qsfs_zstor::piece::PieceKey;
+use qsfs_zstor::record::EncodingRecord;
+use std::ops::Range;
+
+impl ShardClients {
+    /// Adds the pieces that `remains` lacks for a range of the object.
+    pub(crate) async fn fetch_remains(
+        &self,
+        record: &EncodingRecord,
+        range: Range<u64>,
+        remains: &mut StripeRemains,
+    ) {
+        let stripe = *remains.stripe();
+        let read = |PieceRef { shard, piece }| {
+            let key = stripe.piece_key(u32::try_from(shard).unwrap_or(u32::MAX), piece);
+            self.unverified(record.shards[shard].backend, key)
+        };
+        loop {
+            let needed = remains.needed(range.clone());
+            if needed.is_empty() {
+                return;
+            }
+            let values = join_all(needed.iter().copied().map(read)).await;
+            for (piece, value) in needed.into_iter().zip(values) {
+                remains.supply(piece, value);
+            }
+        }
+    }
+
+    async fn unverified(&self, backend: BackendId, key: PieceKey) -> Option<Bytes> {
+        if let Some(source) = self.source(backend) {
+            return source.unverified(key).await;
+        }
+        match self
+            .client(backend)
+            .ok()?
+            .get_unverified(&key.to_bytes())
+            .await
+        {
+            Ok(value) => value,
+            Err(ClientError::Corrupt { .. }) => None,
+            Err(error) => {
+                self.note_failed(backend, error);
+                None
+            }
+        }
+    }
+}
