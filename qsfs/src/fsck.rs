@@ -9,7 +9,7 @@ use qsfs_admin::local_volume::with_session;
 use qsfs_admin::{CommandError, connection};
 use qsfs_proto::ErrorKind;
 use qsfs_recovery::fsck::{FsckOptions, FsckReport, check_from};
-use qsfs_recovery::internal::FsckProgress;
+use qsfs_recovery::internal::{FsckOutcome, FsckProgress};
 use std::path::Path;
 
 #[derive(Debug, Args)]
@@ -65,19 +65,21 @@ pub(crate) async fn run(arguments: &FsckArguments, cluster: Option<&Path>) -> an
     }))
     .await?;
     bar.finish_and_clear();
-    let report = checked??;
+    let outcome = checked??;
     if arguments.json {
-        print_json("fsck", &report)?
+        print_json("fsck", &outcome)?
     } else {
-        print(&render(&report))?
+        print(&render(&outcome))?
     }
-    Ok(verdict(&report, arguments.repair)?)
+    Ok(verdict(&outcome, arguments.repair)?)
 }
 
 /// Returns the error with which the command ends if the report has problems.
-fn verdict(report: &FsckReport, repair: bool) -> Result<(), CommandError> {
+fn verdict(outcome: &FsckOutcome, repair: bool) -> Result<(), CommandError> {
+    let report = &outcome.report;
     let (kind, text) = if !(report.unreadable_files.is_empty()
-        && report.unreadable_snapshots.is_empty())
+        && report.unreadable_snapshots.is_empty()
+        && outcome.unreadable_in_snapshots.is_empty())
     {
         (
             ErrorKind::DataUnavailable,
@@ -88,18 +90,19 @@ fn verdict(report: &FsckReport, repair: bool) -> Result<(), CommandError> {
     } else if repair {
         (
             ErrorKind::FindingsRemain,
-            "problems remain, but all files can be read; see `qsfs status`",
+            "problems remain, but no file is known to be unreadable; see `qsfs status`",
         )
     } else {
         (
             ErrorKind::FindingsRemain,
-            "there are problems, but all files can be read; run this again with --repair",
+            "there are problems, but no file is known to be unreadable; run this again with --repair",
         )
     };
     Err(CommandError::new(kind, text))
 }
 
-fn render(report: &FsckReport) -> String {
+fn render(outcome: &FsckOutcome) -> String {
+    let report = &outcome.report;
     let mut lines = report.problems.clone();
     lines.extend(
         report
@@ -107,11 +110,27 @@ fn render(report: &FsckReport) -> String {
             .iter()
             .map(|path| format!("cannot be read: {path}")),
     );
-    lines.extend(report.unreadable_snapshots.iter().map(|name| {
+    for file in &outcome.unreadable_in_snapshots {
+        let noun = if file.snapshots.len() == 1 {
+            "snapshot"
+        } else {
+            "snapshots"
+        };
+        let names = file.snapshots.join(", ");
+        lines.push(format!("cannot be read in {noun} {names}: {}", file.path));
+    }
+    if outcome.snapshots_may_have_more {
+        lines.push(
+            "too many files are affected to look for all of them in the snapshots".to_owned(),
+        );
+    }
+    if outcome.snapshots_may_have_more || outcome.unreadable_in_snapshots.is_empty() {
+        lines.extend(report.unreadable_snapshots.iter().map(|name| {
         format!(
             "cannot be read: earlier versions of files in snapshot {name}, and perhaps before it"
         )
     }));
+    }
     let FsckReport {
         inodes,
         datafiles,

@@ -6,15 +6,19 @@
 //! ```
 
 mod history;
+pub(crate) mod outcome;
 pub(crate) mod progress;
+pub(crate) mod snapshots;
 mod stripes;
 #[cfg(test)]
 mod tests;
 
+use outcome::FsckOutcome;
 use progress::FsckProgress;
+use snapshots::{HitFiles, UnreadableVersions};
 
 use crate::salvage::checksum;
-use qsfs_fs::namespace::{Ino, Owner};
+use qsfs_fs::namespace::{FileExtent, Ino, Owner};
 use qsfs_fs::store_api::DataExtent;
 use qsfs_proto::identity::Identity;
 use qsfs_volume::compaction::audit::audit;
@@ -45,7 +49,7 @@ pub struct FsckOptions<'a> {
     pub progress: &'a dyn Fn(u64, u64),
 }
 
-/// The result of a check. Its JSON form is the output of `qsfs fsck --json`.
+/// The result of a check. Its JSON form is a part of the output of `qsfs fsck --json`.
 #[derive(Debug, Default, Serialize)]
 pub struct FsckReport {
     /// Number of files and directories.
@@ -69,13 +73,17 @@ pub struct FsckReport {
 struct Affected {
     files: BTreeSet<Ino>,
     snapshots: BTreeSet<u64>,
+    hit: HitFiles,
+    in_snapshots: Vec<UnreadableVersions>,
     /// Datafiles that have no record, or whose record ends before the bytes that files use.
     unrecorded: BTreeSet<DatafileId>,
 }
 
 /// Checks the volume of a read-only session. Blocks while it scans the namespace.
 pub async fn check(session: &Session, options: &FsckOptions<'_>) -> Result<FsckReport, MountError> {
-    check_from(session, options, FsckProgress::default()).await
+    Ok(check_from(session, options, FsckProgress::default())
+        .await?
+        .report)
 }
 
 /// Like [`check`], but skips the stripes that `progress` knows to be intact, and saves its own progress there.
@@ -84,11 +92,11 @@ pub async fn check_from(
     session: &Session,
     options: &FsckOptions<'_>,
     mut progress: FsckProgress,
-) -> Result<FsckReport, MountError> {
+) -> Result<FsckOutcome, MountError> {
     let mut report = FsckReport::default();
     session.stop_following().await;
     let context = &session.context;
-    let checker = StripeChecker { context, options };
+    let checker = StripeChecker::new(context, options);
     let bad = checker.run(&mut report, &mut progress).await?;
     // The fetcher of the session is not used, because it would report bad shards and so start a repair.
     let clients = checker.clients().await?;
@@ -141,7 +149,11 @@ pub async fn check_from(
     }));
     check_namespace(session, &affected, &mut report)?;
     progress.finish();
-    Ok(report)
+    Ok(FsckOutcome {
+        report,
+        unreadable_in_snapshots: affected.in_snapshots,
+        snapshots_may_have_more: affected.hit.is_cut,
+    })
 }
 
 /// Adds the contradictions in the namespace to the report, and the names of what is affected.
@@ -201,38 +213,48 @@ async fn find_affected(
 ) -> Result<Affected, MountError> {
     let sizes = recorded_sizes(&session.context).await?;
     let mut affected = Affected::default();
-    session
-        .filesystem
-        .namespace()
-        .references(&mut |owner, extent| {
-            let datafile = extent.datafile;
-            let end = extent.offset + extent.bytes;
-            let in_tail = || {
-                session.local().has_received(&DataExtent {
-                    datafile,
-                    offset: end,
-                    bytes: 0,
-                    crc: 0,
-                })
-            };
-            let is_unrecorded = sizes
-                .get(&datafile)
-                .map_or_else(|| !in_tail(), |bytes| *bytes < end);
+    let is_unrecorded = |extent: &FileExtent| {
+        let datafile = extent.datafile;
+        let end = extent.offset + extent.bytes;
+        let in_tail = || {
+            session.local().has_received(&DataExtent {
+                datafile,
+                offset: end,
+                bytes: 0,
+                crc: 0,
+            })
+        };
+        sizes
+            .get(&datafile)
+            .map_or_else(|| !in_tail(), |bytes| *bytes < end)
+    };
+    let is_lost = |extent: &FileExtent| {
+        let range = extent.offset..extent.offset + extent.bytes;
+        is_unrecorded(extent)
+            || foreign.contains(&extent.datafile)
+            || bad
+                .get(&extent.datafile)
+                .is_some_and(|stripe| stripe.has_lost(range))
+    };
+    let namespace = session.filesystem.namespace();
+    namespace.references(&mut |owner, extent| {
+        if is_lost(extent) {
             affected
                 .unrecorded
-                .extend(is_unrecorded.then_some(datafile));
-            if is_unrecorded
-                || foreign.contains(&datafile)
-                || bad
-                    .get(&datafile)
-                    .is_some_and(|stripe| stripe.has_lost(extent.offset..end))
-            {
-                match owner {
-                    Owner::File(range) => affected.files.insert(range.ino),
-                    Owner::Snapshot(former) => affected.snapshots.insert(former.snapshot),
-                };
+                .extend(is_unrecorded(extent).then_some(extent.datafile));
+            match owner {
+                Owner::File(range) => {
+                    affected.files.insert(range.ino);
+                    affected.hit.add(range.ino, extent);
+                }
+                Owner::Snapshot(former) => {
+                    affected.snapshots.insert(former.snapshot);
+                    affected.hit.add(former.ino, extent);
+                }
             }
-            ControlFlow::Continue(())
-        })?;
+        }
+        ControlFlow::Continue(())
+    })?;
+    affected.in_snapshots = affected.hit.in_snapshots(namespace, &is_lost)?;
     Ok(affected)
 }

@@ -4,6 +4,7 @@
 //! snapshot's number, and so do the inode numbers that are found from there.
 
 mod inode_numbers;
+mod paths;
 pub(super) mod sizes;
 
 pub(crate) use inode_numbers::DatedInode;

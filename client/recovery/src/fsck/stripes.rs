@@ -3,6 +3,7 @@
 
 use super::{FsckOptions, FsckProgress, FsckReport};
 use futures::stream::{self, Stream, StreamExt, TryStreamExt};
+use parking_lot::Mutex;
 use qsfs_link::Class;
 use qsfs_proto::api::{Mutation, ShardReport};
 use qsfs_shards::{PieceFault, ShardClients, StoredObject, StripeHealth};
@@ -18,6 +19,7 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::ops::Range;
 use std::pin::pin;
 use std::time::{Duration, Instant};
+use tokio::sync::Semaphore;
 
 /// The maximum number of stripes that are checked concurrently.
 const STRIPES_MAX: usize = 8;
@@ -134,12 +136,48 @@ fn sample(sizes: &BTreeMap<DatafileId, u64>, percent: f64, seed: u64) -> BTreeSe
     taken.map(|(_, id)| id).collect()
 }
 
-pub(super) struct StripeChecker<'a> {
-    pub(super) context: &'a TransferContext,
-    pub(super) options: &'a FsckOptions<'a>,
+/// Whether a stripe depends on a corrupt shard, so that only its contents tell what is lost. `faults` are those that
+/// the headers and lengths of its pieces show.
+fn needs_corrupt_shard(record: &EncodingRecord, faults: &[(u32, PieceFault)]) -> bool {
+    let mut sound = 0;
+    let mut has_corrupt = false;
+    for (index, shard) in (0..).zip(&record.shards) {
+        let fault = faults.iter().find(|(other, _)| *other == index);
+        match (fault.map(|(_, fault)| fault), shard.state) {
+            (Some(PieceFault::Unreachable), _) => {}
+            (Some(PieceFault::Corrupt), _) | (_, ShardState::Corrupt) => has_corrupt = true,
+            (fault, _) => sound += usize::from(fault.is_none()),
+        }
+    }
+    has_corrupt && sound < record.geometry.data()
 }
 
-impl StripeChecker<'_> {
+fn all_chunks(record: &EncodingRecord) -> BTreeSet<u64> {
+    (0..record.plain_bytes.div_ceil(record.chunk_bytes.into())).collect()
+}
+
+/// The bad shards of a stripe, and the chunks that cannot be read.
+type StripeFaults = (Vec<(u32, PieceFault)>, BTreeSet<u64>);
+
+pub(super) struct StripeChecker<'a> {
+    context: &'a TransferContext,
+    options: &'a FsckOptions<'a>,
+    /// Limits the stripes whose data is in memory.
+    reading: Semaphore,
+    /// The sizes of the datafiles that were read because they are damaged.
+    damaged: Mutex<BTreeMap<DatafileId, u64>>,
+}
+
+impl<'a> StripeChecker<'a> {
+    pub(super) fn new(context: &'a TransferContext, options: &'a FsckOptions<'a>) -> Self {
+        Self {
+            context,
+            options,
+            reading: Semaphore::new(STRIPES_MAX),
+            damaged: Mutex::default(),
+        }
+    }
+
     pub(super) async fn clients(&self) -> Result<ShardClients, MountError> {
         let backends = self.context.cluster.backends().await;
         let backends = backends.map_err(MountError::metad("list the backends"))?;
@@ -163,8 +201,14 @@ impl StripeChecker<'_> {
         let all_bytes = sizes.values().sum();
         sizes.retain(|id, _| !progress.is_intact(*id));
         let done_bytes = all_bytes - sizes.values().sum::<u64>();
-        let unchecked =
-            records(self.context).try_filter(|record| ready(sizes.contains_key(&record.datafile)));
+        let unchecked = records(self.context).try_filter(|record| {
+            // Damage may have been reported since an interrupted check.
+            let is_reported = record
+                .shards
+                .iter()
+                .any(|shard| shard.state != ShardState::Stored);
+            ready(is_reported || sizes.contains_key(&record.datafile))
+        });
         let mut bad = self
             .check_all(&clients, unchecked, done_bytes..all_bytes, &read, progress)
             .await?;
@@ -228,6 +272,7 @@ impl StripeChecker<'_> {
                 changed_at = Instant::now();
             }
         }
+        report.read_bytes += self.damaged.lock().values().sum::<u64>();
         report.repaired = reported.iter().filter(|id| !bad.contains_key(id)).count() as u64;
         report.problems.extend(
             clients
@@ -281,7 +326,7 @@ impl StripeChecker<'_> {
         let mut checks = pin!(checks.try_buffer_unordered(at_once));
         while let Some(stripe) = checks.try_next().await? {
             done += stripe.record.plain_bytes;
-            (self.options.progress)(done, bytes.end);
+            (self.options.progress)(done.min(bytes.end), bytes.end);
             if stripe.describe().is_some() {
                 bad.insert(stripe.record.datafile, stripe);
             } else if stripe.shards.is_empty() {
@@ -292,34 +337,70 @@ impl StripeChecker<'_> {
     }
 
     async fn check(&self, clients: &ShardClients, read: bool, record: EncodingRecord) -> BadStripe {
-        let mut lost: BTreeSet<_> =
-            (0..record.plain_bytes.div_ceil(record.chunk_bytes.into())).collect();
-        let mut shards = Vec::new();
-        let key = self.context.key.lock().clone();
-        if read {
-            if let Ok((health, chunks)) = StripeHealth::check_chunks(clients, &record, &key).await {
-                shards.extend(health.bad_shards());
-                lost.retain(|chunk| {
-                    !u32::try_from(*chunk).is_ok_and(|chunk| chunks.contains(&chunk))
-                });
-            }
-        } else if let Ok(health) = StripeHealth::check(clients, &record, false).await {
-            shards.extend(health.bad_shards());
-            if health.can_read(0..record.object_bytes) {
-                lost.clear();
-            } else if let Ok(object) = StoredObject::open(clients, &record, &key).await {
-                for chunk in 0..object.header.chunks() {
-                    if health.can_read(object.header.object_range(chunk..chunk + 1)) {
-                        lost.remove(&chunk.into());
-                    }
-                }
-            }
-        }
+        let (shards, lost) = match read {
+            true => self.check_data(clients, &record).await,
+            false => self.check_headers(clients, &record).await,
+        };
         BadStripe {
             below_policy: !meets_policy(self.context, &record),
             record,
             shards,
             lost,
         }
+    }
+
+    /// Reads the data only if the stripe is known to be damaged.
+    async fn check_headers(&self, clients: &ShardClients, record: &EncodingRecord) -> StripeFaults {
+        let mut lost = all_chunks(record);
+        let Ok(health) = StripeHealth::check(clients, record, false).await else {
+            return (Vec::new(), lost);
+        };
+        let shards: Vec<_> = health.bad_shards().collect();
+        if needs_corrupt_shard(record, &shards) {
+            self.damaged
+                .lock()
+                .insert(record.datafile, record.plain_bytes);
+            return self.check_data(clients, record).await;
+        }
+        let key = self.context.key.lock().clone();
+        if health.can_read(0..record.object_bytes) {
+            lost.clear();
+        } else if let Ok(object) = StoredObject::open(clients, record, &key).await {
+            for chunk in 0..object.header.chunks() {
+                if health.can_read(object.header.object_range(chunk..chunk + 1)) {
+                    lost.remove(&chunk.into());
+                }
+            }
+        }
+        (shards, lost)
+    }
+
+    async fn check_data(&self, clients: &ShardClients, record: &EncodingRecord) -> StripeFaults {
+        let _turn = self.reading.acquire().await;
+        let key = self.context.key.lock().clone();
+        let mut lost = all_chunks(record);
+        let Ok((health, chunks)) = StripeHealth::check_chunks(clients, record, &key).await else {
+            return (Vec::new(), lost);
+        };
+        lost.retain(|chunk| !u32::try_from(*chunk).is_ok_and(|chunk| chunks.contains(&chunk)));
+        let shards: Vec<_> = health.bad_shards().collect();
+        // Readers also get the intact chunks of corrupt pieces.
+        if !lost.is_empty()
+            && shards
+                .iter()
+                .any(|(_, fault)| *fault == PieceFault::Corrupt)
+            && let Ok(object) = StoredObject::open(clients, record, &key).await
+        {
+            for chunk in 0..object.header.chunks() {
+                let range = object.header.object_range(chunk..chunk + 1);
+                if !chunks.contains(&chunk)
+                    && health.has_remains_of(range)
+                    && object.chunk(chunk).await.is_ok()
+                {
+                    lost.remove(&chunk.into());
+                }
+            }
+        }
+        (shards, lost)
     }
 }

@@ -1,0 +1,82 @@
+//! Names the files of snapshots that use lost bytes.
+
+use qsfs_fs::namespace::{FileExtent, Ino, Namespace, NamespaceError};
+use serde::Serialize;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+
+/// The most files that are looked up in the snapshots. Each costs some lookups in every snapshot.
+const FILES_MAX: usize = 10_000;
+const EXTENTS_PER_PAGE: usize = 1_024;
+
+/// A path that cannot be read in some snapshots.
+#[derive(Debug, Serialize)]
+pub struct UnreadableVersions {
+    /// The path from the root of each of these snapshots.
+    pub path: String,
+    /// The names of the snapshots, the oldest first.
+    pub snapshots: Vec<String>,
+}
+
+/// The files that use or have used lost bytes, each with a range that covers these bytes.
+#[derive(Default)]
+pub(super) struct HitFiles {
+    ranges: BTreeMap<Ino, Range<u64>>,
+    /// Whether there are more than [`FILES_MAX`] of them.
+    pub(super) is_cut: bool,
+}
+
+impl HitFiles {
+    pub(super) fn add(&mut self, ino: Ino, extent: &FileExtent) {
+        let range = self.ranges.entry(ino).or_insert(extent.start..extent.end());
+        *range = range.start.min(extent.start)..range.end.max(extent.end());
+        if self.ranges.len() > FILES_MAX {
+            self.ranges.pop_last();
+            self.is_cut = true;
+        }
+    }
+
+    /// Returns the paths of those versions of the files that snapshots have, and that use lost bytes.
+    pub(super) fn in_snapshots(
+        &self,
+        namespace: &Namespace,
+        is_lost: &dyn Fn(&FileExtent) -> bool,
+    ) -> Result<Vec<UnreadableVersions>, NamespaceError> {
+        let mut names = BTreeMap::new();
+        let mut unreadable = BTreeSet::new();
+        for snapshot in namespace.snapshots()?.iter().filter(|one| !one.removed) {
+            names.insert(
+                snapshot.number,
+                String::from_utf8_lossy(&snapshot.name).into_owned(),
+            );
+            for (ino, range) in &self.ranges {
+                let version = ino.in_snapshot(snapshot.number);
+                if has_extent(namespace, version, range.clone(), is_lost)? {
+                    unreadable.insert(version);
+                }
+            }
+        }
+        let paths = namespace.paths_in_snapshots(&unreadable)?.into_iter();
+        let named = paths.map(|(path, numbers)| UnreadableVersions {
+            path: path.display().to_string(),
+            snapshots: numbers.iter().map(|number| names[number].clone()).collect(),
+        });
+        Ok(named.collect())
+    }
+}
+
+fn has_extent(
+    namespace: &Namespace,
+    ino: Ino,
+    mut range: Range<u64>,
+    is_wanted: &dyn Fn(&FileExtent) -> bool,
+) -> Result<bool, NamespaceError> {
+    while !range.is_empty() {
+        let page = namespace.extents(ino, range.start, range.end, EXTENTS_PER_PAGE)?;
+        if page.iter().any(is_wanted) {
+            return Ok(true);
+        }
+        range.start = page.last().map_or(range.end, FileExtent::end);
+    }
+    Ok(false)
+}
