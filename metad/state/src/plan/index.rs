@@ -49,6 +49,7 @@ pub struct VolumeHealth {
     pub below_policy: u64,
     /// Records with fewer than `k` readable shards.
     pub unreadable: u64,
+    damaged: u64,
     /// Records with the geometry of a former policy.
     pub to_reencode: u64,
     /// Number of records by how many lost locations they survive. The next two count nodes and backends.
@@ -58,6 +59,12 @@ pub struct VolumeHealth {
 }
 
 impl VolumeHealth {
+    /// The number of unreadable records with a shard that was reported as missing or corrupt.
+    #[doc(hidden)]
+    pub const fn damaged(&self) -> u64 {
+        self.damaged
+    }
+
     /// The losses that every record of the volume survives. `None` if it has no records.
     pub fn budget(&self) -> Option<LossBudget> {
         let least = |counts: &BTreeMap<u32, u64>| counts.keys().next().copied();
@@ -76,6 +83,7 @@ impl VolumeHealth {
         };
         step(&mut self.below_policy, one.below_policy);
         step(&mut self.unreadable, one.unreadable);
+        step(&mut self.damaged, one.unreadable && one.bad > 0);
         step(&mut self.to_reencode, one.to_reencode);
         let budget = one.budget;
         for (counts, value) in [
