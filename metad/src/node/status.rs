@@ -460,7 +460,7 @@ fn assemble(
         unreached: &view.unreached,
         resilver: &resilver,
     };
-    let mut found = findings::find(&inputs);
+    let mut found = findings::find_with_damage(&inputs, &damaged_datafiles(view, state));
     layout.accept_two_homes(&mut found);
     found.extend(second_home::find_behind(members, &view.copies_behind));
     domains.find(&mut found);
@@ -513,6 +513,19 @@ fn assemble(
             })
             .collect(),
     }
+}
+
+/// Counts the unreadable datafiles with bad shards, by the name of their volume.
+fn damaged_datafiles(view: &LeaderView, state: &StateView) -> BTreeMap<String, u64> {
+    let volumes = state.volumes.iter();
+    volumes
+        .filter_map(|(volume, ..)| {
+            Some((
+                volume.name.to_string(),
+                view.health.get(&volume.id)?.damaged(),
+            ))
+        })
+        .collect()
 }
 
 fn find_in_volume(

@@ -73,11 +73,21 @@ pub struct StatusInputs<'a> {
 
 /// Derives all findings.
 pub fn find(inputs: &StatusInputs<'_>) -> Vec<Finding> {
+    find_with_damage(inputs, &BTreeMap::new())
+}
+
+/// Like [`find`]. `damaged` says for the name of a volume how many of its unreadable datafiles have bad shards.
+pub(super) fn find_with_damage(
+    inputs: &StatusInputs<'_>,
+    damaged: &BTreeMap<String, u64>,
+) -> Vec<Finding> {
     let mut found = Vec::new();
     outages::find(inputs, &mut found);
     unreachable::find(inputs, &mut found);
     check_backends(inputs, &mut found);
     for volume in inputs.volumes {
+        let damaged = damaged.get(&volume.status.name).copied().unwrap_or(0);
+        check_datafiles(volume, damaged, &mut found);
         check_volume(volume, &mut found);
         super::tails::find(&volume.status, &mut found);
         super::shared_mounts::find(&volume.status, &mut found);
@@ -204,7 +214,7 @@ fn check_backends(inputs: &StatusInputs<'_>, found: &mut Vec<Finding>) {
     }
 }
 
-fn check_datafiles(volume: &VolumeInputs, found: &mut Vec<Finding>) {
+fn check_datafiles(volume: &VolumeInputs, damaged: u64, found: &mut Vec<Finding>) {
     let status = &volume.status;
     let name = &status.name;
     // The counts include the datafiles that only retained states need, and the total does not.
@@ -224,12 +234,22 @@ fn check_datafiles(volume: &VolumeInputs, found: &mut Vec<Finding>) {
             .and_then(|safe| safe.readable.as_ref())
         {
             Some(_) => {
-                ". If they are lost, `qsfs takeover --state safe` continues from an earlier state"
+                ". If backends are lost, `qsfs takeover --state safe` continues from an earlier state"
             }
             None => "",
         };
+        let cause = match damaged {
+            0 => "no damage is known, but backends are away, and reads fail until they return"
+                .to_owned(),
+            _ if damaged == status.unreadable => {
+                "they are damaged, so keep every disk that is away or was replaced".to_owned()
+            }
+            _ => format!(
+                "{damaged} of them are damaged, and the others only need backends that are away"
+            ),
+        };
         let text = format!(
-            "{} have too few available shards: reading them fails until backends return{way_out}",
+            "{} have too few available shards: {cause}. `qsfs fsck {name}` names the affected files{way_out}",
             some_datafiles(status.unreadable)
         );
         found.push(Finding::new(
@@ -260,7 +280,6 @@ fn check_datafiles(volume: &VolumeInputs, found: &mut Vec<Finding>) {
 fn check_volume(volume: &VolumeInputs, found: &mut Vec<Finding>) {
     let status = &volume.status;
     let name = &status.name;
-    check_datafiles(volume, found);
     let late_s = volume.push_interval_ms / 1_000 + PUSH_TIME_S;
     if status.at_risk_age_s > late_s {
         let age = units::seconds(status.at_risk_age_s);

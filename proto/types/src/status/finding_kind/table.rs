@@ -159,10 +159,11 @@ findings! {
     DataUnreadable {
         name: "DATA_UNREADABLE",
         section: Data,
-        meaning: "Some datafiles have too few reachable shards to be read or rebuilt.",
-        advice: "Bring backends back. If a location is lost for good, `qsfs takeover --state safe` continues from the \
-            newest state that the others have. If the metadata was restored from before a change of the policy, `qsfs \
-            recover --from-backends` finds the newer shards.",
+        meaning: "Some datafiles have too few good shards to be read completely. The text says whether backends are \
+            only away, or shards are damaged.",
+        advice: "Bring backends back. `qsfs fsck VOLUME` names the affected files. If a location is lost for good, \
+            `qsfs takeover --state safe` continues from the newest state that the others have. If the metadata was \
+            restored from before a change of the policy, `qsfs recover --from-backends` finds the newer shards.",
     }
     AtRiskAge {
         name: "AT_RISK_AGE",
