@@ -87,6 +87,8 @@ struct NewestState<'a> {
     chain: Vec<MetaSpan>,
     /// Whether it has any file, or shows that it had one.
     has_files: bool,
+    /// Whether data is missing in a way that an interrupted push can explain.
+    lacks_pieces: bool,
 }
 
 /// A namespace, and the meta datafiles that were replayed into it.
@@ -114,6 +116,7 @@ impl<'a> Search<'a> {
         found.sort_by_key(|one| {
             (
                 one.readable,
+                one.is_damaged(),
                 one.complete == one.stripe.layout().geometry().total(),
                 one.complete,
             )
@@ -253,7 +256,8 @@ impl<'a> Search<'a> {
                     continue;
                 }
             };
-            let is_complete = found.state.problems.is_empty();
+            // Damage is no reason to go back, because that would also lose the intact files of these journals.
+            let is_complete = !found.lacks_pieces;
             if is_complete || best.is_none() {
                 best = Some(found);
             }
@@ -372,6 +376,7 @@ impl<'a> Search<'a> {
         for span in chain {
             ids.remove(&span.id);
         }
+        let mut lacks_pieces = false;
         for id in ids {
             let versions = self.versions(id);
             let Some(&(epoch, extent)) = uses.get(&id) else {
@@ -393,7 +398,12 @@ impl<'a> Search<'a> {
                     one.stripe.ids().epoch
                 ));
             }
-            if !chosen.is_some_and(|one| one.readable) {
+            if chosen.is_some_and(FoundStripe::is_damaged) {
+                state.problems.push(format!(
+                    "datafile {id} is damaged; its intact parts are kept, and `qsfs fsck` will list the affected files"
+                ));
+            } else if !chosen.is_some_and(|one| one.readable) {
+                lacks_pieces = true;
                 state.problems.push(format!(
                     "datafile {id} has too few shards; `qsfs fsck` will list the affected files"
                 ));
@@ -411,6 +421,7 @@ impl<'a> Search<'a> {
             used: uses.into_keys().collect(),
             chain: chain.to_vec(),
             has_files,
+            lacks_pieces,
         })
     }
 }
@@ -482,7 +493,9 @@ pub(crate) async fn choose<'a>(
         .copied();
     // A writer pushes its last copy again under a later epoch. With a random id, that is the same datafile.
     // After a takeover, a shorter version may have only its beginning.
-    let size = |one: &FoundStripe| one.record.as_ref().map(|record| record.plain_bytes);
+    let size = |one: &FoundStripe| {
+        (one.full_record().is_some() || one.is_damaged()).then(|| one.stripe.plain_bytes())
+    };
     if !usual.is_some_and(|one| one.readable)
         && let Some(again) = versions
             .iter()
@@ -495,7 +508,9 @@ pub(crate) async fn choose<'a>(
     else {
         return usual;
     };
-    for one in usual.iter().chain(versions) {
+    let mut candidates: Vec<_> = usual.iter().chain(versions).copied().collect();
+    candidates.sort_by_key(|one| one.full_record().is_none());
+    for one in candidates {
         if let Some(record) = &one.record
             && checksum(clients, key, record, extent)
                 .await
@@ -504,7 +519,8 @@ pub(crate) async fn choose<'a>(
             return Some(one);
         }
     }
-    None
+    // The damage may lie in this very extent. A random id proves as much as the checksum.
+    usual.filter(|one| one.is_damaged() && is_unique(one.stripe.ids().datafile))
 }
 
 /// Reads an extent from its shards and returns its CRC-32. Bad shards are not reported to metad.

@@ -1,11 +1,11 @@
 //! Makes encoding records from the shards that a scan has found.
 //!
 //! A record needs the hashes of all shards. The hash of a missing shard comes from an earlier record, or else from
-//! reading the whole stripe.
+//! reading the whole stripe. If that fails but a part of the datafile may be readable, the hash stays unknown.
 
 use crate::progress::ProgressFile;
 use crate::scan::FoundShard;
-use crate::{ShardClients, ShardsError};
+use crate::{PieceFault, ShardClients, ShardsError};
 use futures::future::join_all;
 use futures::stream::{self, StreamExt};
 use qsfs_zstor::codec::{ShardHashes, Stripe, StripeCoder};
@@ -23,7 +23,7 @@ const READS_MAX: usize = 32;
 pub struct FoundStripe {
     /// The ids and sizes of the stripe.
     pub stripe: Stripe,
-    /// The encoding record, or `None` if too few shards are left to know all hashes.
+    /// The encoding record, or `None` if the hashes are unknown and nothing of the datafile can be read.
     pub record: Option<EncodingRecord>,
     /// Whether the whole stripe can be read now.
     pub readable: bool,
@@ -31,6 +31,26 @@ pub struct FoundStripe {
     pub complete: usize,
     /// Whole shards that contradict the others, and are not used.
     pub contradicting: Vec<FoundShard>,
+}
+
+impl FoundStripe {
+    /// Whether damage keeps the stripe from being read. An interrupted push leaves only missing pieces.
+    #[doc(hidden)]
+    pub fn is_damaged(&self) -> bool {
+        let mut shards = self.record.iter().flat_map(|record| &record.shards);
+        shards.any(|shard| shard.state == ShardState::Corrupt)
+    }
+
+    /// Returns the record if all its hashes are known, which proves that the whole stripe has existed.
+    #[doc(hidden)]
+    pub fn full_record(&self) -> Option<&EncodingRecord> {
+        self.record.as_ref().filter(|record| {
+            record
+                .shards
+                .iter()
+                .all(|shard| shard.hash != ShardHash::UNKNOWN)
+        })
+    }
 }
 
 /// Makes a record for each stripe in `found`. `known` has earlier records by their salts. Missing shards are assigned
@@ -57,7 +77,7 @@ pub async fn assemble(
     let mut stripes = stream::iter(found).map(one).buffer_unordered(READS_MAX);
     let mut all = Vec::new();
     while let Some((found, is_new)) = stripes.next().await {
-        if let (Some(record), true) = (&found.record, is_new) {
+        if let (Some(record), true) = (found.full_record(), is_new) {
             saved.save(record)?;
         }
         all.push(found);
@@ -76,14 +96,13 @@ pub async fn assemble_one(
     backends: &[BackendId],
 ) -> FoundStripe {
     let agreed = agreed_hashes(&stripe, &shards);
-    let hashes: Option<Vec<_>> = match earlier {
-        Some(record) => Some(record.shards.iter().map(|shard| shard.hash).collect()),
-        None => agreed.iter().copied().collect(),
-    };
+    let known = known_hashes(&agreed, earlier);
+    let hashes = (!known.contains(&ShardHash::UNKNOWN)).then(|| known.clone());
+    let mut damaged = Vec::new();
     let must_read =
         hashes.is_none() || agreed.iter().flatten().count() < stripe.layout().geometry().data();
     let read = if must_read {
-        read_hashes(clients, &stripe, &shards, &agreed).await
+        read_hashes(clients, &stripe, &shards, &agreed, &mut damaged).await
     } else {
         None
     };
@@ -95,10 +114,12 @@ pub async fn assemble_one(
         complete: agreed.iter().flatten().count(),
         contradicting: Vec::new(),
     };
-    if let Some(hashes) = hashes.or(read) {
+    let is_worth_a_record = earlier.is_some() || may_have_header(&stripe, &shards);
+    if let Some(hashes) = hashes.or(read).or(is_worth_a_record.then_some(known)) {
         let (contradicting, fitting): (_, Vec<_>) = shards.into_iter().partition(|copy| {
-            copy.hash
-                .is_some_and(|hash| hash != hashes[copy.shard as usize])
+            copy.hash.is_some_and(|hash| {
+                hash != ShardHash::UNKNOWN && !hashes[copy.shard as usize].admits(hash)
+            })
         });
         found.contradicting = contradicting;
         found.record = place(
@@ -110,7 +131,28 @@ pub async fn assemble_one(
             &clients.failed().into_keys().collect(),
         );
     }
+    if let Some(record) = &mut found.record {
+        for shard in damaged {
+            record.shards[shard as usize].state = ShardState::Corrupt;
+        }
+    }
     found
+}
+
+/// For each shard, the hash in the earlier record, or else the hash of its copies, or else [`ShardHash::UNKNOWN`].
+fn known_hashes(agreed: &[Option<ShardHash>], earlier: Option<&EncodingRecord>) -> Vec<ShardHash> {
+    let known = |index: usize| {
+        let recorded = earlier.map(|record| record.shards[index].hash);
+        let recorded = recorded.filter(|hash| *hash != ShardHash::UNKNOWN);
+        recorded.or(agreed[index]).unwrap_or(ShardHash::UNKNOWN)
+    };
+    (0..agreed.len()).map(known).collect()
+}
+
+/// Whether these shards may give the header of the object, without which no chunk can be read.
+fn may_have_header(stripe: &Stripe, shards: &[FoundShard]) -> bool {
+    let found: BTreeSet<_> = shards.iter().map(|copy| copy.shard).collect();
+    found.contains(&0) || found.len() >= stripe.layout().geometry().data()
 }
 
 /// For each shard, the hash that all its complete copies have.
@@ -130,12 +172,13 @@ fn agreed_hashes(stripe: &Stripe, shards: &[FoundShard]) -> Vec<Option<ShardHash
 }
 
 /// Computes the hashes of all shards by reading the stripe. Reads only shards whose copies do not contradict each
-/// other.
+/// other. If a row fails only because pieces are corrupt, `damaged` gets their shards.
 async fn read_hashes(
     clients: &ShardClients,
     stripe: &Stripe,
     shards: &[FoundShard],
     agreed: &[Option<ShardHash>],
+    damaged: &mut Vec<u32>,
 ) -> Option<Vec<ShardHash>> {
     let geometry = stripe.layout().geometry();
     let mut sources: Vec<_> = shards
@@ -149,16 +192,24 @@ async fn read_hashes(
     for row in 0..stripe.layout().pieces_per_shard() {
         let mut pieces = Vec::new();
         let mut rest = &sources[..];
+        let mut corrupt = Vec::new();
         while pieces.len() < geometry.data() {
-            let asked = rest.split_off(..geometry.data() - pieces.len())?.iter();
-            pieces.extend(
-                join_all(asked.map(|copy| {
-                    clients.piece(copy.backend, stripe, stripe.piece_key(copy.shard, row))
-                }))
-                .await
-                .into_iter()
-                .flatten(),
-            );
+            if pieces.len() + corrupt.len() + rest.len() < geometry.data() {
+                return None;
+            }
+            if rest.is_empty() {
+                *damaged = corrupt;
+                return None;
+            }
+            let asked = rest.split_off(..rest.len().min(geometry.data() - pieces.len()))?;
+            let found = join_all(asked.iter().map(|copy| {
+                clients.piece(copy.backend, stripe, stripe.piece_key(copy.shard, row))
+            }))
+            .await;
+            for (found, copy) in found.into_iter().zip(asked) {
+                corrupt.extend(matches!(found, Err(PieceFault::Corrupt)).then_some(copy.shard));
+                pieces.extend(found);
+            }
         }
         pieces.iter().for_each(|(header, _)| hashes.add(header));
         let present: Vec<_> = pieces

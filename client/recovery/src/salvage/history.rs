@@ -279,7 +279,7 @@ impl Search<'_> {
             };
             let new = stripes
                 .get(&(old.datafile, old.epoch))
-                .and_then(|one| one.record.as_ref());
+                .and_then(|one| one.full_record());
             records.insert(
                 old.datafile,
                 new.filter(|new| is_same_datafile(old, new))
