@@ -231,6 +231,12 @@ fn verdict(
              name that ends in .qsfs-incomplete. Another state, a snapshot or another mirror may have these files"
         );
         (ErrorKind::DataUnavailable, text)
+    } else if matches!(loss, Some(StateRemark::GapsPassed { .. })) {
+        let text = format!(
+            "the changes of a lost journal are missing, and {list} lists the files that are incomplete or may be \
+             outdated. {more_disks}, and with a new directory for --to"
+        );
+        (ErrorKind::DataUnavailable, text)
     } else if report.outdated > 0 {
         let mut files = counted(report.outdated, "outdated file");
         if report.incomplete > 0 {

@@ -15,6 +15,7 @@
 
 pub(crate) mod complete;
 pub(crate) mod contents;
+pub(crate) mod gaps;
 pub(crate) mod index;
 pub(crate) mod mirror;
 mod pieces;

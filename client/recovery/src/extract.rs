@@ -90,7 +90,10 @@ pub fn extract(
     let roots = plan::resolve(&volume.filesystem, paths)?;
     let sequence = volume.filesystem.namespace().applied_sequence();
     let roots_by_name: Vec<_> = roots.iter().map(plan::Root::names).collect();
-    let job = postcard::to_stdvec(&(volume.head, sequence, roots_by_name));
+    let mut job = postcard::to_stdvec(&(volume.head, sequence, roots_by_name));
+    if let Some(gaps) = &volume.gaps {
+        job = job.and_then(|job| postcard::to_extend(&gaps.journals, job));
+    }
     let snapshots = OsString::from_vec(volume.filesystem.snapshot_directory()?);
     let scope = Scope::new(&roots, snapshots.as_ref());
     let mut extraction = Extraction {

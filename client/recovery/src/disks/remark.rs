@@ -15,6 +15,11 @@ pub enum StateRemark {
         /// Why the oldest of them is of no use.
         reason: UnusableMeta,
     },
+    /// The state has the changes of journals that follow a lost journal.
+    GapsPassed {
+        /// The last journal before the first lost one, if there is any.
+        exact: Option<DatafileId>,
+    },
     /// The label or the tail proves that there were newer changes, but the disks have no piece of their journals.
     NewerChangesElsewhere,
     /// An operation of a journal cannot be carried out, so the state ends before it.
@@ -41,6 +46,7 @@ impl StateRemark {
     pub const fn is_loss(&self) -> bool {
         match self {
             Self::NewerJournals { .. }
+            | Self::GapsPassed { .. }
             | Self::NewerChangesElsewhere
             | Self::ReplayFailed(_)
             | Self::TailDamaged => true,
@@ -64,6 +70,14 @@ impl fmt::Display for StateRemark {
                     f.write_str(". Disks are missing or damaged, or the last push was interrupted")?;
                 }
                 Ok(())
+            }
+            Self::GapsPassed { exact } => {
+                f.write_str(
+                    "a journal is lost with its changes, but later journals were used. Older files may be outdated, \
+                     later snapshots and unpushed changes are missing, and files without a known place are in \
+                     lost+found",
+                )?;
+                exact.map_or(Ok(()), |id| write!(f, ". The last exact state is journal-{id}"))
             }
             Self::NewerChangesElsewhere => {
                 f.write_str("later changes are missing: their journals are on other disks")

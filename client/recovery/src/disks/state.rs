@@ -8,6 +8,7 @@ use super::index::PieceIndex;
 use super::mirror::set::MirrorSet;
 use super::pieces::record_of;
 use super::remark::StateRemark;
+use crate::fsck::COUNTED_ID_MAX;
 use crate::salvage::branches::Branches;
 use crate::salvage::chain::{
     MetaSpan, chain_to, follows_closely, heads, is_left_behind, is_settled, predecessors,
@@ -268,6 +269,40 @@ impl JournalSearch {
                 .unwrap_or(UnusableMeta::Incomplete),
         });
         Ok(ChosenChain { spans, newer })
+    }
+
+    /// Returns the readable journals that only lost journals separate from a chain, in the order of their operations.
+    pub(super) fn beyond_gaps(&self, chain: &ChosenChain) -> Vec<MetaSpan> {
+        let Some(StateRemark::NewerJournals {
+            reason: UnusableMeta::Incomplete,
+            ..
+        }) = chain.newer
+        else {
+            return Vec::new();
+        };
+        let head = chain.spans.last();
+        let mut journals: Vec<MetaSpan> = Vec::new();
+        for name in self.newest_first() {
+            let Some(Ok((span, _))) = self.fetched.get(&name) else {
+                continue;
+            };
+            // A later writer has not continued this journal.
+            if journals
+                .last()
+                .is_some_and(|next| Some(span.last) >= next.first)
+            {
+                continue;
+            }
+            let follows =
+                |head: &MetaSpan| age(name) > age(name_of(head)) && span.first > Some(head.last);
+            // Only the journals of its own history tell what a counted id means.
+            if span.id <= COUNTED_ID_MAX || !head.is_none_or(follows) {
+                break;
+            }
+            journals.push(*span);
+        }
+        journals.reverse();
+        journals
     }
 
     /// Returns the record of an operation, unless a checkpoint has replaced its journal.

@@ -2,6 +2,7 @@
 
 use super::complete::EarlierStates;
 use super::contents::{CountedUses, DatafileSource, DiskContents, DiskStore, StripeSource};
+use super::gaps::{GapReplay, PassedGaps};
 use super::index::PieceIndex;
 use super::mirror::set::MirrorSet;
 use super::remark::StateRemark;
@@ -56,6 +57,8 @@ pub struct DiskVolume {
     /// What is missing of the state as a whole, and how it was chosen.
     pub remarks: Vec<StateRemark>,
     pub(crate) contents: Arc<DiskContents>,
+    /// Set if the state has changes from after a lost journal.
+    pub(crate) gaps: Option<PassedGaps>,
     /// `None` for a state of a mirror.
     pub(crate) earlier_states: Option<Box<EarlierStates>>,
 }
@@ -84,6 +87,7 @@ pub(crate) struct ReplayedState {
     data: TailData,
     tail: TailOutcome,
     failure: Option<StateRemark>,
+    gaps: Option<PassedGaps>,
 }
 
 impl VolumeDisks {
@@ -148,7 +152,13 @@ impl VolumeDisks {
             remarks = vec![StateRemark::EmptyHistorySkipped];
         }
         let head = chain.spans.last().map(|span| (span.id, span.epoch));
-        if head.is_none() && state.tail.operations == 0 {
+        if wanted == WantedState::Newest
+            && state.pass_gaps(&self.scratch, &search.files(&search.beyond_gaps(&chain)))?
+        {
+            chain.newer = Some(StateRemark::GapsPassed {
+                exact: head.map(|(id, _)| id),
+            });
+        } else if head.is_none() && state.tail.operations == 0 {
             return Err(self.why_no_state(chain));
         }
         let head = head.unwrap_or_default();
@@ -267,6 +277,7 @@ impl ReplayedState {
             data: TailData::new(scratch),
             tail: TailOutcome::default(),
             failure: None,
+            gaps: None,
         })
     }
 
@@ -304,6 +315,21 @@ impl ReplayedState {
             }
             Err(error) => Err(error.into()),
         }
+    }
+
+    /// Adds the changes of journals that follow a lost one. Returns false if there are none, or if the state does not
+    /// end with its chain.
+    pub(super) fn pass_gaps(
+        &mut self,
+        scratch: &Path,
+        journals: &[(MetaSpan, MetaDatafile)],
+    ) -> Result<bool, DiskError> {
+        if journals.is_empty() || self.failure.is_some() || self.tail.operations > 0 {
+            return Ok(false);
+        }
+        let mut rewritten = |ino| self.data.written.extend([ino]);
+        self.gaps = Some(GapReplay::new(&self.namespace, scratch, &mut rewritten)?.run(journals)?);
+        Ok(true)
     }
 
     /// Puts a filesystem on top of the namespace and the source that `source_of` makes.
@@ -344,6 +370,7 @@ impl ReplayedState {
             tail_operations: self.tail.operations,
             remarks,
             contents,
+            gaps: self.gaps,
             earlier_states: None,
         })
     }

@@ -16,6 +16,7 @@ use super::target::Existing;
 use super::work_dir::{DataPosition, WORK_DIR};
 use super::{ExtractProgress, Extraction};
 use crate::disks::DiskError;
+use crate::disks::gaps::{GapDoubt, patched_name};
 use crate::disks::versions::ContentChange;
 use qsfs_fs::filesystem::{DirectoryEntry, FileSystem, FsError, NAME_BYTES_MAX};
 use qsfs_fs::namespace::{Attributes, Ino};
@@ -312,6 +313,7 @@ impl Extraction<'_> {
             path = renamed;
         }
         if attributes.kind() != libc::S_IFDIR {
+            self.report_doubt(&path, attributes.ino)?;
             let file = PlannedFile {
                 path: PlannedPath::of(&path),
                 parent,
@@ -340,6 +342,20 @@ impl Extraction<'_> {
         };
         self.add_directory(&child, counts)?;
         Ok(Some(child))
+    }
+
+    /// Lists a file that a lost journal may have changed.
+    fn report_doubt(&mut self, path: &Path, ino: Ino) -> Result<(), DiskError> {
+        let Some(gaps) = &self.volume.gaps else {
+            return Ok(());
+        };
+        let fault = match gaps.doubt(ino)? {
+            None => return Ok(()),
+            Some(GapDoubt::Older) => FileFault::BeforeGap,
+            Some(GapDoubt::ChangedLater) => FileFault::ChangedAfterGap(patched_name(ino)),
+            Some(GapDoubt::Patched) => FileFault::Patched,
+        };
+        self.reporter.problem(path, fault)
     }
 
     /// Whether a directory names this parent as its own. Otherwise the directories could form a circle.

@@ -41,6 +41,15 @@ pub enum FileFault {
         /// The mtime of both versions, in ms since the Unix epoch.
         modified_ms: u64,
     },
+    /// The file is older than a lost journal.
+    #[error("possibly outdated: a lost journal may have changed, renamed or removed it")]
+    BeforeGap,
+    /// The file was changed after a lost journal. This is the name of the copy with these changes.
+    #[error("outdated: its changes after a lost journal are in {0} in lost+found")]
+    ChangedAfterGap(String),
+    /// The file is such a copy.
+    #[error("incomplete: it has zeros or older bytes wherever a lost journal has written")]
+    Patched,
     /// It is a further name of a file that was not written.
     #[error("not written: it is a hard link to {}, which is not complete", escaped(.0))]
     LinkToIncomplete(PathBuf),
@@ -164,11 +173,14 @@ impl Reporter {
         report.problem_count += 1;
         report.incomplete += u64::from(matches!(
             fault,
-            FileFault::Incomplete { .. } | FileFault::LinkToIncomplete(_)
+            FileFault::Incomplete { .. } | FileFault::LinkToIncomplete(_) | FileFault::Patched
         ));
         report.outdated += u64::from(matches!(
             fault,
-            FileFault::Outdated { .. } | FileFault::MaybeOutdated { .. }
+            FileFault::Outdated { .. }
+                | FileFault::MaybeOutdated { .. }
+                | FileFault::BeforeGap
+                | FileFault::ChangedAfterGap(_)
         ));
         let problem = FileProblem {
             path: path.to_owned(),
