@@ -10,6 +10,7 @@ mod access;
 mod age;
 mod agents;
 mod authority;
+mod bad_sectors;
 mod bench;
 mod busy_mount;
 mod certificates;

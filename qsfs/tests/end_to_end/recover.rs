@@ -18,7 +18,7 @@ fn lose_metads_and_client(cluster: &mut ThreeLocations) {
     });
 }
 
-fn recover_line(cluster: &ThreeLocations) -> String {
+pub(crate) fn recover_line(cluster: &ThreeLocations) -> String {
     format!(
         "recover --from-backends ~/{}/a --kit ~/files.kit {}",
         cluster.agents[0],
