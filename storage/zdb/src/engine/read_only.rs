@@ -3,6 +3,7 @@
 //!
 //! There is no index here. The caller lists the entries of each datafile, and decides which version of a key counts.
 
+use super::header_copies::find_lost;
 use super::manifest::Manifest;
 use super::snapshot::{DatafileSnapshot, EntryInfo, FrameKind};
 use super::store::{file_header, file_name, file_number};
@@ -60,8 +61,8 @@ impl ReadOnlyNamespace {
         self.dir.join(file_name(file))
     }
 
-    /// Passes the entries of a datafile to `visit`. Damaged parts are skipped, and the first of them is the
-    /// error in the end.
+    /// Passes the entries of a datafile to `visit`. Entries in damaged parts come last, if their headers have copies.
+    /// The first damaged part is the error in the end.
     pub fn list(
         &self,
         file: u32,
@@ -107,13 +108,20 @@ impl ReadOnlyNamespace {
         let reader = DatafileReader::on_demand(&files, &path, file_header(file), id);
         let mut frames = reader.frame_infos(covered);
         let mut outcome = Ok(());
+        let mut lost = Vec::new();
         while let Some(frame) = frames.next_info() {
             match frame.map(|frame| EntryInfo::decode_frame(file, &frame)) {
                 Ok(FrameKind::Entry(entry)) => visit(&entry),
                 Ok(_) => {}
-                Err(error @ DatafileError::Damaged { .. }) => outcome = outcome.and(Err(error)),
+                Err(error @ DatafileError::Damaged { offset, bytes, .. }) => {
+                    lost.push(offset..offset + bytes);
+                    outcome = outcome.and(Err(error));
+                }
                 Err(error) => return Err(error),
             }
+        }
+        if !lost.is_empty() {
+            find_lost(file, &reader, covered, &lost, &mut visit)?;
         }
         outcome
     }

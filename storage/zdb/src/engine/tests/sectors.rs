@@ -206,3 +206,47 @@ fn settings_are_restored_from_their_copy() {
         }
     }
 }
+
+#[test]
+fn an_unverified_read_lacks_only_the_unreadable_block() {
+    let media = SimMedia::new();
+    let (_engine, namespace) = large(&media);
+    let value: Vec<u8> = (1..=251).cycle().take(10 * BLOCK).collect();
+    set(&namespace, &key(1), &value).unwrap();
+    assert_eq!(namespace.get_unverified(&key(1)).unwrap().unwrap(), value);
+    assert_eq!(namespace.get_unverified(&key(2)).unwrap(), None);
+
+    let file = datafiles(&media).pop().unwrap();
+    media.harm(&file, 4 * BLOCK..4 * BLOCK + 512);
+    assert!(matches!(
+        namespace.get_blocking(&key(1)),
+        Err(EngineError::Corrupt(_))
+    ));
+    let left = namespace.get_unverified(&key(1)).unwrap().unwrap();
+    let hole = left.iter().position(|byte| *byte == 0).unwrap();
+    let mut expected = value;
+    expected[hole..hole + BLOCK].fill(0);
+    assert!(left == expected);
+}
+
+/// Without a snapshot, an extraction did not find a value whose header was in a bad sector.
+#[test]
+fn a_read_only_listing_has_the_entries_whose_headers_are_lost() {
+    let (media, _, file) = filled(false);
+    let dir = tempfile::tempdir().unwrap();
+    let list = |contents: &[u8]| {
+        std::fs::write(dir.path().join(file.file_name().unwrap()), contents).unwrap();
+        let namespace = crate::internal::ReadOnlyNamespace::new(dir.path());
+        let mut entries = Vec::new();
+        let listed = namespace.list(namespace.datafiles().unwrap()[0], &mut |entry| {
+            entries.push((entry.value_offset, entry.key.to_vec()));
+        });
+        entries.sort_unstable();
+        (entries, listed.is_ok())
+    };
+    let mut contents = media.contents(&file).unwrap();
+    let (all, _) = list(&contents);
+    assert!(all.len() > 100);
+    contents[BLOCK..BLOCK + 512].fill(0);
+    assert_eq!(list(&contents), (all, false));
+}
