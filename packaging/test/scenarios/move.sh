@@ -15,7 +15,7 @@ for machine in m1 m2 m3 n1 n2; do
   ip -n "$machine" address del "$former/24" dev eth0
   ip -n "$machine" address add "$address/24" dev eth0
   if [ "$machine" = m3 ]; then
-    eventually m3 'journalctl --unit qsfs-metad | grep "has lost its address"'
+    eventually m3 'journalctl --unit qsfs-metad | grep -A 99 "has lost its address" | grep transferring'
     on m2 'systemctl kill --signal CONT qsfs-metad'
   fi
   if has_service "$machine" metad; then
@@ -25,6 +25,7 @@ for machine in m1 m2 m3 n1 n2; do
     eventually "$helper" 'qsfs --local-admin token list'
     documented "$helper" 'qsfs --local-admin metad set-address mini 10.0.0.12:7400 --apply' \
       mini "$machine" 10.0.0.12 "$address"
+    for agent in n1 n2; do eventually "$agent" "grep -F $address:7400 /var/lib/qsfs/agent/*.toml"; done
   fi
   if has_service "$machine" agent; then
     documented "$machine" 'qsfs agent set-address 10.0.0.12:7410 --apply' 10.0.0.12 "$address"
