@@ -9,7 +9,7 @@ use crate::store::catalog::LocalFile;
 use futures::stream::{self, StreamExt, TryStreamExt};
 use qsfs_link::Class;
 use qsfs_proto::api::MetadError;
-use qsfs_zstor::id::BackendId;
+use qsfs_zstor::id::{BackendId, ShardHash};
 use qsfs_zstor::record::{EncodingRecord, Shard, ShardState};
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -93,7 +93,7 @@ fn next_place(
     candidates.retain(|candidate| candidate.free_bytes > record.shard_bytes);
     let lost = (0u32..)
         .zip(&record.shards)
-        .filter(|(_, shard)| is_lost(shard));
+        .filter(|(_, shard)| is_lost(shard) && shard.hash != ShardHash::UNKNOWN);
     let places = lost.flat_map(|(index, shard)| {
         candidates.iter().filter_map(move |to| {
             let stays = shard.backend == to.backend;

@@ -1,7 +1,7 @@
 //! Makes the very shards of a record again, from the local copy of its datafile.
 //!
 //! Encoding is deterministic for one key and salt. But another version of the compressor may give other bytes, and two
-//! ciphertexts under one nonce would break the cipher. So no piece leaves this module unless all shards have the hashes
+//! ciphertexts under one nonce would break the cipher. So no piece leaves this module unless `k` shards have the hashes
 //! of the record.
 
 use super::encode::encode_paced;
@@ -77,7 +77,10 @@ impl ReproducedStripe {
                 hashes.add(&piece.header);
             }
         }
-        Ok(hashes.all() == Some(record.shards.iter().map(|shard| shard.hash).collect()))
+        // A recovery may have left hashes unknown. Any `k` shards determine the whole object.
+        let shards = record.shards.iter().enumerate();
+        let equal = shards.filter(|(index, shard)| hashes.shard(*index) == Some(shard.hash));
+        Ok(equal.count() >= record.geometry.data())
     }
 }
 

@@ -11,7 +11,7 @@ use super::{Decision, Limits, rebuild};
 use crate::state::State;
 use crate::state::kv::{Kv, KvError};
 use qsfs_types::api::{MetadError, RebuildJob};
-use qsfs_zstor::id::{BackendId, DatafileId, VolumeId};
+use qsfs_zstor::id::{BackendId, DatafileId, ShardHash, VolumeId};
 use qsfs_zstor::record::EncodingRecord;
 
 /// A page is small, because a client skips the datafiles of which it has no copy.
@@ -57,6 +57,12 @@ pub fn rebuild_for_offer<K: Kv>(
         )
     {
         let text = format!("the cluster does not need shard {shard} of datafile {datafile}");
+        return Ok(Err(MetadError::Invalid(text)));
+    }
+    if record.shards[shard as usize].hash == ShardHash::UNKNOWN {
+        let text = format!(
+            "shard {shard} of datafile {datafile} cannot be verified, because its hash is unknown"
+        );
         return Ok(Err(MetadError::Invalid(text)));
     }
     let job = Box::new(RebuildJob { record, shard, to });
