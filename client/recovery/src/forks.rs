@@ -47,6 +47,30 @@ fn is_rest_local(stranded: &[DatafileId], read: Option<DatafileId>, local: &[Dat
     rest.peek().is_some() && rest.all(|id| local.contains(id))
 }
 
+/// Says which changes of a stranded history are neither in this chain nor in the `local` journals.
+fn damage_of_chain(fork: &VolumeFork, chain: &ChosenChain, local: &[DatafileId]) -> Vec<String> {
+    let ChosenChain { spans, newer } = chain;
+    let mut damage = Vec::from_iter(newer.as_ref().map(ToString::to_string));
+    if damage.is_empty()
+        && spans
+            .iter()
+            .all(|span| Some(&span.id) != fork.stranded.last())
+    {
+        damage.push("the disks with its newest journal have not returned".to_owned());
+    }
+    if is_rest_local(&fork.stranded, spans.last().map(|span| span.id), local) {
+        damage.clear();
+    }
+    if let [checkpoint, next, ..] = spans[..]
+        && skips_operations(&checkpoint, &next)
+    {
+        damage.push(
+            "it continues an earlier state that is no longer known; try `qsfs extract`".to_owned(),
+        );
+    }
+    damage
+}
+
 /// The access to the forks of one volume, which need not be known to the winning side.
 pub struct ForkReader {
     client: MetadClient,
@@ -128,34 +152,12 @@ impl ForkReader {
         let mut search =
             JournalSearch::of_stripes(self.shard_clients().await?, stripes, &self.key, scratch);
         let label = LabelFacts::default();
-        let ChosenChain { spans, newer } = search.choose(WantedState::Newest, &label).await?;
-        let mut damage = Vec::from_iter(newer.as_ref().map(ToString::to_string));
-        if damage.is_empty()
-            && spans
-                .iter()
-                .all(|span| Some(&span.id) != fork.stranded.last())
-        {
-            damage.push("the disks with its newest journal have not returned".to_owned());
-        }
-        if local.iter().any(|local| {
-            local.kept.epoch == epoch
-                && !local.lacks_earlier_changes()
-                && is_rest_local(
-                    &fork.stranded,
-                    spans.last().map(|span| span.id),
-                    &local.journals,
-                )
-        }) {
-            damage.clear();
-        }
-        if let [checkpoint, next, ..] = spans[..]
-            && skips_operations(&checkpoint, &next)
-        {
-            damage.push(
-                "it continues an earlier state that is no longer known; try `qsfs extract`"
-                    .to_owned(),
-            );
-        }
+        let chain = search.choose(WantedState::Newest, &label).await?;
+        let local = local
+            .iter()
+            .find(|local| local.kept.epoch == epoch && !local.lacks_earlier_changes());
+        let mut damage = damage_of_chain(fork, &chain, local.map_or(&[], |local| &local.journals));
+        let spans = chain.spans;
         let common = match search
             .choose(WantedState::Journal(fork.head, fork.former_epoch), &label)
             .await
