@@ -23,6 +23,8 @@ fn a_drill_finds_what_only_the_live_mount_still_has() {
         &cluster.run("status --all").ok().stdout,
         &["drill", "passed"],
     );
+    // This moves the files to the read cache. From a whole datafile, the writer would store the lost shards again.
+    cluster.check_files();
     let backends = Backends::of(&cluster);
     let (record, stripe) = backends.newest_data();
     (0..3).for_each(|shard| backends.delete(&record, stripe.piece_key(shard, 0)));
