@@ -87,12 +87,13 @@ page troubleshooting 'qsfs health --local' : 'qsfs doctor' :
 
 page retention 2026-12-20T14:00 "$(date --utc +%FT%T)" \
   'qsfs volume rollback' 'qsfs umount m/photos; qsfs volume rollback'
-page mounting 'qsfs sync' 'mount_photos; mkdir -p m/photos/Pictures/2026; qsfs sync'
+# `packaging/test/settings` gives options to the mounts of a machine.
+page mounting 'qsfs init' : 'qsfs sync' 'mount_photos; mkdir -p m/photos/Pictures/2026; qsfs sync'
 qsfs umount m/photos
-for name in cache offline; do
-  page "$name"
-  qsfs umount m/photos
-done
+page cache
+qsfs umount m/photos
+page offline 'qsfs join' :
+qsfs umount m/photos
 page failover 'qsfs volume handover team mini' \
   'qsfs mount photos m/then --kit photos.kit --standby --state-dir standby; eventually qsfs volume handover photos'
 qsfs umount m/photos
@@ -100,9 +101,7 @@ qsfs umount m/then
 qsfs volume create team --survive location=1
 page shared-mounts
 qsfs umount m/team
-# Nothing is stranded here, so there is nothing to discard.
-page write-behind 'qsfs cache discard --state-dir STATE --apply' : STATE laptop \
-  --write-behind '--write-behind --state-dir laptop'
+page write-behind STATE laptop --write-behind '--write-behind --state-dir laptop'
 qsfs umount m/team
 
 # `packaging/test/machines` runs the gateway as a service, and rotates its key.
