@@ -158,7 +158,8 @@ fn unchanged_data_does_not_cross_the_line_after_an_outage() {
     let Some(household) = Household::start(HomeLayout::Two) else {
         return;
     };
-    let photos = fill(&household, 32, 1);
+    // Handshakes and heartbeats take about 0.5 MB, whatever the size of the volume is.
+    let photos = fill(&household, 56, 1);
     household.network.unplug(Ams);
     household.wait_for_backends(Par, ABSENT);
     sleep(BEYOND_TIMERS);
