@@ -14,6 +14,7 @@ pub(crate) mod client;
 pub(crate) mod endpoints;
 pub(crate) mod fence;
 pub(crate) mod lease_holders;
+pub(crate) mod lost_pieces;
 pub(crate) mod registration;
 pub(crate) mod retention;
 pub(crate) mod session;

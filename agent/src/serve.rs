@@ -221,6 +221,7 @@ fn backend_server(
     retention: &Arc<RetentionMemory>,
     limits: &Arc<StorageLimits>,
 ) -> Result<ServerConfig, AgentError> {
+    let metad = client.clone();
     let client = client.clone();
     let holders = LeaseHolders::new(Box::new(move |volume| {
         let client = client.clone();
@@ -234,6 +235,7 @@ fn backend_server(
         gatekeeper: Some(Arc::new(BackendGatekeeper {
             stores: Arc::clone(stores),
             holders,
+            metad,
             retention: Arc::clone(retention),
             limits: Arc::clone(limits),
         })),

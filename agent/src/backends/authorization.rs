@@ -12,14 +12,17 @@
 //! | local admin | the same; read and write the label; add and delete the pieces of stored backups |
 //!
 //! Nobody replaces a piece or deletes a piece of a volume over the network. Only the agent itself does that.
+//! A client or an admin may add [lost pieces](lost_pieces) without the lease.
 
 use crate::backends::store::BackendStores;
 use crate::handler::volume_of;
 use crate::metad::lease_holders::{LeaseHolders, WriteRefusal};
+use crate::metad::lost_pieces;
 use crate::metad::retention::RetentionMemory;
 use crate::metad::storage_limits::{LimitRefusal, StorageLimits};
 use futures::future::BoxFuture;
 use qsfs_proto::api::Role;
+use qsfs_proto::client::MetadClient;
 use qsfs_proto::identity::{PeerIdentity, VolumeScope, client_name};
 use qsfs_proto::internal::StorageKind;
 use qsfs_tail::protocol::{self, ReplicaAction, ReplicaAnswer, ReplicaError};
@@ -52,7 +55,7 @@ enum CallerKind {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Permission {
     Granted,
-    /// The caller must hold the lease of the volume.
+    /// The caller must hold the lease of the volume, unless the piece is lost.
     AddPiece(VolumeId),
     /// The caller must hold the lease of the volume.
     ChangeTail(VolumeId),
@@ -143,6 +146,7 @@ impl CallerKind {
 pub(crate) struct BackendGatekeeper {
     pub(crate) stores: Arc<BackendStores>,
     pub(crate) holders: LeaseHolders,
+    pub(crate) metad: MetadClient,
     pub(crate) retention: Arc<RetentionMemory>,
     pub(crate) limits: Arc<StorageLimits>,
 }
@@ -191,6 +195,9 @@ impl Guard for ConnectionGuard {
                 Permission::AddPiece(volume) | Permission::AcceptRelayed(volume) => {
                     match holders.check(volume, &self.name, PIECE_PATIENCE).await {
                         Ok(()) => Ruling::Allow,
+                        Err(WriteRefusal::NotHolder) if self.adds_lost_piece(access).await => {
+                            Ruling::Allow
+                        }
                         Err(refusal) => refuse(&refusal),
                     }
                 }
@@ -237,6 +244,20 @@ impl Guard for ConnectionGuard {
 }
 
 impl ConnectionGuard {
+    async fn adds_lost_piece(&self, access: Access<'_>) -> bool {
+        let Access::Set(key) = access else {
+            return false;
+        };
+        let Some(key) = PieceKey::from_bytes(key) else {
+            return false;
+        };
+        let asking = Box::pin(lost_pieces::is_lost(&self.agent.metad, key));
+        matches!(
+            tokio::time::timeout(PIECE_PATIENCE, asking).await,
+            Ok(Ok(true))
+        )
+    }
+
     /// Returns the answer to a request that would take its volume beyond the storage limit.
     async fn refusal_by_limit(
         &self,
