@@ -22,8 +22,8 @@ use qsfs_proto::api::{Backend, RetainedState};
 use qsfs_proto::clock::format_utc;
 use qsfs_proto::units::counted;
 use qsfs_recovery::internal::{
-    CompleteState, DiskError, DiskVolume, LabelFacts, PieceIndex, VolumeDisks, VolumeMirror,
-    WantedState, escaped,
+    CompleteState, DiskError, DiskVolume, LabelFacts, MirrorSet, OutsideCopies, PieceIndex,
+    VolumeDisks, VolumeMirror, WantedState, escaped,
 };
 use qsfs_volume::kit::RecoveryKit;
 use qsfs_zstor::id::{DatafileId, Epoch, VolumeName};
@@ -208,6 +208,7 @@ impl GivenDisks {
             return Ok(OpenDisks {
                 source: OpenSource::Mirrors(Mutex::default()),
                 mirrors,
+                set,
                 given: self,
                 scratch: scratch.to_owned(),
             });
@@ -222,12 +223,13 @@ impl GivenDisks {
         });
         bar.finish_and_clear();
         let mut disks = disks.map_err(failure)?;
-        disks.mirrors = set;
+        disks.mirrors = set.clone();
         let facts = self.label.as_ref();
         let facts =
             facts.map(|label| label::facts(label, self.kit.volume_id, !self.missing.is_empty()));
         Ok(OpenDisks {
             mirrors,
+            set,
             source: OpenSource::Disks(Box::new(disks), facts.transpose()?.unwrap_or_default()),
             given: self,
             scratch: scratch.to_owned(),
@@ -247,10 +249,24 @@ pub(crate) struct OpenDisks {
     pub(crate) given: GivenDisks,
     source: OpenSource,
     mirrors: Vec<VolumeMirror>,
+    set: MirrorSet,
     scratch: PathBuf,
 }
 
 impl OpenDisks {
+    /// Returns all sources, for a repair of the cluster.
+    pub(crate) fn copies(&self) -> OutsideCopies<'_> {
+        OutsideCopies {
+            kit: &self.given.kit,
+            disks: match &self.source {
+                OpenSource::Disks(disks, _) => Some(&disks.index),
+                OpenSource::Mirrors(_) => None,
+            },
+            mirrors: &self.set,
+            scratch: &self.scratch,
+        }
+    }
+
     /// Returns the index of the pieces, if disks were given.
     pub(crate) fn index(&self) -> Option<&PieceIndex> {
         match &self.source {

@@ -1,5 +1,7 @@
 //! `qsfs fsck`: verify a whole volume.
 
+mod restore;
+
 use crate::output::{print, print_json, printable};
 use crate::scratch::{KitArguments, ScratchVolume, until_interrupted};
 use crate::{progress, units};
@@ -8,8 +10,9 @@ use qsfs_admin::internal::ParseError;
 use qsfs_admin::local_volume::with_session;
 use qsfs_admin::{CommandError, connection};
 use qsfs_proto::ErrorKind;
-use qsfs_recovery::fsck::{FsckOptions, FsckReport, check_from};
+use qsfs_recovery::fsck::{FsckOptions, FsckReport, check_in_detail};
 use qsfs_recovery::internal::{FsckOutcome, FsckProgress};
+use restore::RestoreArguments;
 use std::path::Path;
 
 #[derive(Debug, Args)]
@@ -23,6 +26,8 @@ pub(crate) struct FsckArguments {
     /// Rebuild missing and corrupt shards, and wait for it
     #[arg(long)]
     repair: bool,
+    #[command(flatten)]
+    restore: RestoreArguments,
     /// Begin anew instead of continuing an interrupted check
     #[arg(long)]
     restart: bool,
@@ -40,6 +45,19 @@ fn parse_percent(text: &str) -> Result<f64, ParseError> {
 
 pub(crate) async fn run(arguments: &FsckArguments, cluster: Option<&Path>) -> anyhow::Result<()> {
     let scratch = ScratchVolume::prepare(&arguments.volume, cluster).await?;
+    let checking = arguments.restore.around(&scratch, async || {
+        Box::pin(check(arguments, &scratch)).await
+    });
+    let outcome = until_interrupted(Box::pin(checking)).await??;
+    if arguments.json {
+        print_json("fsck", &outcome)?
+    } else {
+        print(&render(&outcome))?
+    }
+    Ok(verdict(&outcome, arguments.repair)?)
+}
+
+async fn check(arguments: &FsckArguments, scratch: &ScratchVolume) -> anyhow::Result<FsckOutcome> {
     let read_percent = arguments.read_data.unwrap_or(0.0);
     let path = connection::state_dir(&scratch.context)?.join(format!("fsck-{}", scratch.source()));
     let saved = FsckProgress::open(&path, read_percent, arguments.restart);
@@ -60,18 +78,12 @@ pub(crate) async fn run(arguments: &FsckArguments, cluster: Option<&Path>) -> an
         repair: arguments.repair,
         progress: &progress,
     };
-    let checked = until_interrupted(with_session(scratch.options.clone(), async |session| {
-        check_from(session, &options, saved).await
-    }))
-    .await?;
+    let checked = with_session(scratch.options.clone(), async |session| {
+        check_in_detail(session, &options, saved).await
+    })
+    .await;
     bar.finish_and_clear();
-    let outcome = checked??;
-    if arguments.json {
-        print_json("fsck", &outcome)?
-    } else {
-        print(&render(&outcome))?
-    }
-    Ok(verdict(&outcome, arguments.repair)?)
+    Ok(checked??)
 }
 
 /// Returns the error with which the command ends if the report has problems.
@@ -84,6 +96,16 @@ fn verdict(outcome: &FsckOutcome, repair: bool) -> Result<(), CommandError> {
         (
             ErrorKind::DataUnavailable,
             "some data cannot be read; bring backends back, or restore or remove what is listed",
+        )
+    } else if report.problems.is_empty()
+        && outcome
+            .restore
+            .as_ref()
+            .is_some_and(|restore| !restore.not_restored.is_empty())
+    {
+        (
+            ErrorKind::FindingsRemain,
+            "these files can be read, but other states of the volume have lost data; see `qsfs status`",
         )
     } else if report.problems.is_empty() {
         return Ok(());
@@ -103,7 +125,8 @@ fn verdict(outcome: &FsckOutcome, repair: bool) -> Result<(), CommandError> {
 
 fn render(outcome: &FsckOutcome) -> String {
     let report = &outcome.report;
-    let mut lines = report.problems.clone();
+    let mut lines: Vec<_> = outcome.restore.iter().flat_map(restore::lines).collect();
+    lines.extend_from_slice(&report.problems);
     lines.extend(
         report
             .unreadable_files

@@ -81,14 +81,22 @@ struct Affected {
 
 /// Checks the volume of a read-only session. Blocks while it scans the namespace.
 pub async fn check(session: &Session, options: &FsckOptions<'_>) -> Result<FsckReport, MountError> {
-    Ok(check_from(session, options, FsckProgress::default())
-        .await?
-        .report)
+    check_from(session, options, FsckProgress::default()).await
 }
 
 /// Like [`check`], but skips the stripes that `progress` knows to be intact, and saves its own progress there.
 #[doc(hidden)]
 pub async fn check_from(
+    session: &Session,
+    options: &FsckOptions<'_>,
+    progress: FsckProgress,
+) -> Result<FsckReport, MountError> {
+    Ok(check_in_detail(session, options, progress).await?.report)
+}
+
+/// Like [`check_from`], but also returns what the report has no field for.
+#[doc(hidden)]
+pub async fn check_in_detail(
     session: &Session,
     options: &FsckOptions<'_>,
     mut progress: FsckProgress,
@@ -151,6 +159,7 @@ pub async fn check_from(
     progress.finish();
     Ok(FsckOutcome {
         report,
+        restore: None,
         unreadable_in_snapshots: affected.in_snapshots,
         snapshots_may_have_more: affected.hit.is_cut,
     })

@@ -19,5 +19,6 @@ pub use crate::fsck::outcome::FsckOutcome;
 pub use crate::fsck::progress::FsckProgress;
 pub use crate::fsck::snapshots::UnreadableVersions;
 pub use crate::local_file::publish;
+pub use crate::restore::{DatafileRestorer, OutsideCopies, RestoreError, RestoreReport};
 pub use crate::salvage::meta_file::UnusableMeta;
 pub use crate::scratch_table::{ScratchError, ScratchTable};

@@ -21,7 +21,7 @@ pub(crate) mod lost_shards;
 mod meter;
 pub mod policy;
 mod release;
-mod reproduce;
+pub(crate) mod reproduce;
 pub(crate) mod rewrites;
 pub mod spool;
 mod taken_back;

@@ -36,7 +36,9 @@ impl ShardClients {
         }
     }
 
-    async fn unverified(&self, backend: BackendId, key: PieceKey) -> Option<Bytes> {
+    /// Reads the value of a piece even if it is damaged.
+    #[doc(hidden)]
+    pub async fn unverified(&self, backend: BackendId, key: PieceKey) -> Option<Bytes> {
         if let Some(source) = self.source(backend) {
             return source.unverified(key).await;
         }

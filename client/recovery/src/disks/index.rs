@@ -379,7 +379,7 @@ impl PieceIndex {
     }
 
     /// Returns the stripes of a datafile. There are several if it was pushed or encoded more than once.
-    pub(super) fn stripes_of(
+    pub(crate) fn stripes_of(
         &self,
         volume: VolumeId,
         datafile: DatafileId,

@@ -2,6 +2,7 @@
 
 use super::FsckReport;
 use super::snapshots::UnreadableVersions;
+use crate::restore::RestoreReport;
 use serde::Serialize;
 
 /// The output of `qsfs fsck --json`.
@@ -10,6 +11,9 @@ pub struct FsckOutcome {
     /// The counts, the problems, and the affected files of the present.
     #[serde(flatten)]
     pub report: FsckReport,
+    /// What was taken from mirrors and old disks, if any were given.
+    #[serde(flatten)]
+    pub restore: Option<RestoreReport>,
     /// The files of snapshots of which some bytes cannot be read.
     pub unreadable_in_snapshots: Vec<UnreadableVersions>,
     /// Whether too many files are affected to look for all of them in the snapshots.

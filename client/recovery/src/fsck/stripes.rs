@@ -2,6 +2,7 @@
 //! are rebuilt.
 
 use super::{FsckOptions, FsckProgress, FsckReport};
+use crate::restore::shard_report;
 use futures::stream::{self, Stream, StreamExt, TryStreamExt};
 use parking_lot::Mutex;
 use qsfs_link::Class;
@@ -52,24 +53,9 @@ impl BadStripe {
 
     /// Returns reports for the missing and corrupt shards. Unreachable backends are skipped.
     fn reports(&self) -> impl Iterator<Item = ShardReport> {
-        self.shards.iter().filter_map(|&(shard, fault)| {
-            let state = match fault {
-                PieceFault::Unreachable => return None,
-                PieceFault::Missing => ShardState::Missing,
-                PieceFault::Corrupt => ShardState::Corrupt,
-            };
-            let EncodingRecord {
-                volume, datafile, ..
-            } = self.record;
-            Some(ShardReport {
-                volume,
-                datafile,
-                shard,
-                backend: self.record.shards[shard as usize].backend,
-                state,
-                by_scrub: false,
-            })
-        })
+        self.shards
+            .iter()
+            .filter_map(|bad| shard_report(&self.record, *bad))
     }
 
     /// Describes the problems. Returns `None` if unreachable backends are the only problem, because each of these
@@ -239,18 +225,12 @@ impl<'a> StripeChecker<'a> {
                 );
                 changed_at = Instant::now();
             }
-            let repairable: Vec<_> = bad
-                .values()
-                .filter(|stripe| stripe.lost.is_empty() && stripe.describe().is_some())
-                .collect();
-            if !self.options.repair
-                || repairable.is_empty()
-                || changed_at.elapsed() > REPAIR_STALL_MAX
-            {
+            if !self.options.repair {
                 break;
             }
-            let new = repairable
-                .into_iter()
+            // Losses are reported too, so that the status shows them, and a good copy may be stored again.
+            let new = bad
+                .values()
                 .filter(|stripe| reported.insert(stripe.record.datafile));
             for reports in new
                 .flat_map(BadStripe::reports)
@@ -266,6 +246,11 @@ impl<'a> StripeChecker<'a> {
                     )
                     .await;
                 sent.map_err(MountError::metad("report bad shards"))?;
+            }
+            if bad.values().all(|stripe| !stripe.lost.is_empty())
+                || changed_at.elapsed() > REPAIR_STALL_MAX
+            {
+                break;
             }
             tokio::time::sleep(REPAIR_LOOK_EVERY).await;
             if self.rebuilds_progress(&mut used_bytes).await {

@@ -5,11 +5,13 @@
 
 use super::reproduce::ReproducedStripe;
 use super::transfer::{PLACEMENTS_MAX, TransferContext, TransferError};
+use crate::backends::Backends;
+use crate::cluster::Cluster;
 use crate::store::catalog::LocalFile;
 use futures::stream::{self, StreamExt, TryStreamExt};
 use qsfs_link::Class;
 use qsfs_proto::api::MetadError;
-use qsfs_zstor::id::{BackendId, ShardHash};
+use qsfs_zstor::id::{BackendId, DatafileId, ShardHash, VolumeId};
 use qsfs_zstor::record::{EncodingRecord, Shard, ShardState};
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -24,152 +26,215 @@ const LOOK_EVERY: Duration = Duration::from_millis(500);
 
 /// Why a datafile was not stored again.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum StoreAgainError {
+pub enum StoreAgainError {
+    /// The shards of the local copy do not have the hashes of the record.
     #[error(
         "the local copy does not give the same shards, because another version has encoded them, or they were \
          re-encoded and their first piece is lost"
     )]
     OtherBytes,
+    /// No agent could verify a shard.
+    #[error(
+        "a recovery has not found the hashes of its lost shards; write its files anew from a copy"
+    )]
+    UnknownHashes,
+    /// All backends are full, down, or have enough shards of this datafile.
     #[error("no backend can take a lost shard; add a disk")]
     NoBackend,
+    /// The offer had no effect in time.
     #[error("the agent of backend {0} has not recorded the shard; see `qsfs heal status`")]
     NotRecorded(BackendId),
+    /// The shards cannot be made.
     #[error(transparent)]
     Transfer(#[from] TransferError),
+    /// A request to metad has failed.
     #[error(transparent)]
     Metad(#[from] MetadError),
 }
 
-/// Returns when the datafile is readable or released, or lacks only shards on backends that may return.
+/// Stores a datafile again from its local copy. See [`LostShards::store`].
 pub(crate) async fn store_again(
     context: &TransferContext,
-    mut record: EncodingRecord,
+    record: EncodingRecord,
     file: Arc<LocalFile>,
 ) -> Result<(), StoreAgainError> {
-    context.backends.refresh(Duration::ZERO).await?;
-    let mut refused = BTreeSet::new();
-    // Look for a place first, so that nothing is encoded in vain.
-    if next_place(context, &record, &refused)?.is_none() {
-        return Ok(());
-    }
-    let stripe = ReproducedStripe::of(context, &record, file).await?;
-    let stripe = Arc::new(stripe.ok_or(StoreAgainError::OtherBytes)?);
-    for _ in 0..record.shards.len() + PLACEMENTS_MAX {
-        let Some((shard, backend)) = next_place(context, &record, &refused)? else {
-            return Ok(());
-        };
-        if let Err(error) = store_shard(context, &stripe, shard, backend).await {
-            tracing::warn!(shard, %backend, %error, "a lost shard could not be stored; another backend is chosen");
-            refused.insert(backend);
-            continue;
-        }
-        match offer(context, &record, shard, backend).await? {
-            Some(changed) => record = changed,
-            None => return Ok(()),
-        }
-        tracing::info!(datafile = %record.datafile, shard, %backend, "stored a lost shard again from the local copy");
-    }
-    Err(StoreAgainError::NoBackend)
-}
-
-/// Chooses a lost shard and its backend: its former one if possible, or else one with few shards of this record.
-/// Returns `None` if no shard is needed.
-fn next_place(
-    context: &TransferContext,
-    record: &EncodingRecord,
-    refused: &BTreeSet<BackendId>,
-) -> Result<Option<(u32, BackendId)>, StoreAgainError> {
-    let backends = &context.backends;
-    let is_lost =
-        |shard: &Shard| shard.state != ShardState::Stored || backends.site(shard.backend).is_none();
-    let readable = record
-        .shards
-        .iter()
-        .filter(|shard| !is_lost(shard) && backends.living_site(shard.backend).is_some());
-    if readable.count() >= record.geometry.data() || !record.shards.iter().any(is_lost) {
-        return Ok(None);
-    }
-    let mut candidates = backends.candidates(refused);
-    candidates.retain(|candidate| candidate.free_bytes > record.shard_bytes);
-    let lost = (0u32..)
-        .zip(&record.shards)
-        .filter(|(_, shard)| is_lost(shard) && shard.hash != ShardHash::UNKNOWN);
-    let places = lost.flat_map(|(index, shard)| {
-        candidates.iter().filter_map(move |to| {
-            let stays = shard.backend == to.backend;
-            let there = record
-                .shards
-                .iter()
-                .filter(|other| other.backend == to.backend);
-            let others = there.count() - usize::from(stays);
-            let rank = (!stays, others, Reverse(to.free_bytes));
-            (others < record.geometry.parity()).then_some((rank, (index, to.backend)))
-        })
-    });
-    let (_, place) = places.min().ok_or(StoreAgainError::NoBackend)?;
-    Ok(Some(place))
-}
-
-/// Stores all pieces of a shard. A backend keeps the pieces that it has, and replaces those that it finds damaged.
-async fn store_shard(
-    context: &TransferContext,
-    stripe: &Arc<ReproducedStripe>,
-    shard: u32,
-    backend: BackendId,
-) -> Result<(), TransferError> {
-    let client = context.backends.client(backend).await;
-    let client = &client.ok_or_else(|| MetadError::NotFound(format!("backend {backend}")))?;
-    let store = |row: u32| async move {
-        let stripe = Arc::clone(stripe);
-        let piece = spawn_blocking(move || stripe.row(row))
-            .await??
-            .swap_remove(shard as usize);
-        let key = piece.header.key().to_bytes();
-        let bytes = piece.value.len();
-        let stored = client.set_as(Class::Push, &key, piece.value).await;
-        stored.map_err(|error| TransferError::Backends(error.to_string()))?;
-        qsfs_metrics::transferred("shards", "write", bytes);
-        context.backends.note_stored(backend, bytes as u64);
-        Ok::<_, TransferError>(())
+    let shards = LostShards {
+        cluster: Arc::clone(&context.cluster),
+        backends: Arc::clone(&context.backends),
     };
-    stream::iter(0..stripe.rows())
-        .map(store)
-        .buffer_unordered(PIECES_AT_ONCE)
-        .try_collect()
-        .await
+    if shards.can_store(&record).await? {
+        let stripe = ReproducedStripe::of(context, &record, file).await?;
+        shards
+            .store(record, stripe.ok_or(StoreAgainError::OtherBytes)?)
+            .await?;
+    }
+    Ok(())
 }
 
-/// Offers a shard, and waits until it is recorded. Returns the new record, or `None` if the stripe was released.
-async fn offer(
-    context: &TransferContext,
-    record: &EncodingRecord,
-    shard: u32,
-    backend: BackendId,
-) -> Result<Option<EncodingRecord>, StoreAgainError> {
-    let deadline = Instant::now() + RECORDED_WITHIN;
-    let mut offered = context.cluster.offer_shard(record, shard, backend).await;
-    loop {
-        tokio::time::sleep(LOOK_EVERY).await;
-        let records = context
-            .cluster
-            .records(record.volume, &[record.datafile])
-            .await?;
-        let now = records.into_iter().find(|now| now.salt == record.salt);
-        let place = now.as_ref().and_then(|now| now.shards.get(shard as usize));
-        // The offer is also refused if a running rebuild has found the pieces first.
-        if place.is_none_or(|place| {
-            place.state == ShardState::Stored && *place != record.shards[shard as usize]
-        }) {
-            return Ok(now);
+/// The connections through which lost shards are stored again.
+pub struct LostShards {
+    /// Gets the offers.
+    pub cluster: Arc<dyn Cluster>,
+    /// Get the pieces.
+    pub backends: Arc<Backends>,
+}
+
+impl LostShards {
+    /// Reads a record, also one that only a retained state needs.
+    pub async fn record(
+        &self,
+        volume: VolumeId,
+        datafile: DatafileId,
+    ) -> Result<Option<EncodingRecord>, MetadError> {
+        match self.cluster.records(volume, &[datafile]).await?.pop() {
+            None => self.cluster.released_record(volume, datafile).await,
+            present => Ok(present),
         }
-        let is_late = Instant::now() >= deadline;
-        match offered {
-            Err(MetadError::Busy(_)) if !is_late => {
-                offered = context.cluster.offer_shard(record, shard, backend).await
+    }
+
+    /// Whether enough shards are on backends that are up, and are not known to be bad.
+    pub fn is_readable(&self, record: &EncodingRecord) -> bool {
+        let is_readable = |shard: &&Shard| {
+            shard.state == ShardState::Stored && self.backends.living_site(shard.backend).is_some()
+        };
+        record.shards.iter().filter(is_readable).count() >= record.geometry.data()
+    }
+
+    /// Whether a shard is needed and has a place. Ask this first, so that nothing is read or encoded in vain.
+    pub async fn can_store(&self, record: &EncodingRecord) -> Result<bool, StoreAgainError> {
+        self.backends.refresh(Duration::ZERO).await?;
+        Ok(self.next_place(record, &BTreeSet::new())?.is_some())
+    }
+
+    /// Returns when the datafile is readable or released, or lacks only shards on backends that may return.
+    pub async fn store(
+        &self,
+        mut record: EncodingRecord,
+        stripe: ReproducedStripe,
+    ) -> Result<(), StoreAgainError> {
+        let stripe = Arc::new(stripe);
+        let mut refused = BTreeSet::new();
+        let mut refusal = None;
+        for _ in 0..record.shards.len() + PLACEMENTS_MAX {
+            let place = self.next_place(&record, &refused);
+            let Some((shard, backend)) = place.map_err(|error| refusal.take().unwrap_or(error))?
+            else {
+                return Ok(());
+            };
+            if let Err(error) = self.store_shard(&stripe, shard, backend).await {
+                tracing::warn!(shard, %backend, %error, "cannot store a lost shard; another backend is chosen");
+                refused.insert(backend);
+                refusal = Some(error.into());
+                continue;
             }
-            Err(error) => return Err(error.into()),
-            Ok(()) if is_late => return Err(StoreAgainError::NotRecorded(backend)),
-            Ok(()) => {}
+            match self.offer(&record, shard, backend).await? {
+                Some(changed) => record = changed,
+                None => return Ok(()),
+            }
+            tracing::info!(datafile = %record.datafile, shard, %backend, "stored a lost shard again");
+        }
+        Err(refusal.unwrap_or(StoreAgainError::NoBackend))
+    }
+
+    /// Chooses a lost shard and its backend: its former one if possible, or else one with few shards of this record.
+    /// Returns `None` if no shard is needed.
+    fn next_place(
+        &self,
+        record: &EncodingRecord,
+        refused: &BTreeSet<BackendId>,
+    ) -> Result<Option<(u32, BackendId)>, StoreAgainError> {
+        let backends = &self.backends;
+        let is_lost = |shard: &Shard| {
+            shard.state != ShardState::Stored || backends.site(shard.backend).is_none()
+        };
+        if self.is_readable(record) || !record.shards.iter().any(is_lost) {
+            return Ok(None);
+        }
+        let is_verifiable = |shard: &Shard| is_lost(shard) && shard.hash != ShardHash::UNKNOWN;
+        if !record.shards.iter().any(is_verifiable) {
+            return Err(StoreAgainError::UnknownHashes);
+        }
+        let mut candidates = backends.candidates(refused);
+        candidates.retain(|candidate| candidate.free_bytes > record.shard_bytes);
+        let lost = (0u32..)
+            .zip(&record.shards)
+            .filter(|(_, shard)| is_verifiable(shard));
+        let places = lost.flat_map(|(index, shard)| {
+            candidates.iter().filter_map(move |to| {
+                let stays = shard.backend == to.backend;
+                let there = record
+                    .shards
+                    .iter()
+                    .filter(|other| other.backend == to.backend);
+                let others = there.count() - usize::from(stays);
+                let rank = (!stays, others, Reverse(to.free_bytes));
+                (others < record.geometry.parity()).then_some((rank, (index, to.backend)))
+            })
+        });
+        let (_, place) = places.min().ok_or(StoreAgainError::NoBackend)?;
+        Ok(Some(place))
+    }
+
+    /// Stores all pieces of a shard. A backend keeps the pieces that it has, and replaces those that it finds damaged.
+    async fn store_shard(
+        &self,
+        stripe: &Arc<ReproducedStripe>,
+        shard: u32,
+        backend: BackendId,
+    ) -> Result<(), TransferError> {
+        let client = self.backends.client(backend).await;
+        let client = &client.ok_or_else(|| MetadError::NotFound(format!("backend {backend}")))?;
+        let store = |row: u32| async move {
+            let stripe = Arc::clone(stripe);
+            let piece = spawn_blocking(move || stripe.row(row))
+                .await??
+                .swap_remove(shard as usize);
+            let key = piece.header.key().to_bytes();
+            let bytes = piece.value.len();
+            let stored = client.set_as(Class::Push, &key, piece.value).await;
+            stored.map_err(|error| TransferError::Backends(error.to_string()))?;
+            qsfs_metrics::transferred("shards", "write", bytes);
+            self.backends.note_stored(backend, bytes as u64);
+            Ok::<_, TransferError>(())
+        };
+        stream::iter(0..stripe.rows())
+            .map(store)
+            .buffer_unordered(PIECES_AT_ONCE)
+            .try_collect()
+            .await
+    }
+
+    /// Offers a shard, and waits until it is recorded. Returns the new record, or `None` if the stripe was released.
+    async fn offer(
+        &self,
+        record: &EncodingRecord,
+        shard: u32,
+        backend: BackendId,
+    ) -> Result<Option<EncodingRecord>, StoreAgainError> {
+        let deadline = Instant::now() + RECORDED_WITHIN;
+        let mut offered = self.cluster.offer_shard(record, shard, backend).await;
+        loop {
+            tokio::time::sleep(LOOK_EVERY).await;
+            let now = self
+                .record(record.volume, record.datafile)
+                .await?
+                .filter(|now| now.salt == record.salt);
+            let place = now.as_ref().and_then(|now| now.shards.get(shard as usize));
+            // The offer is also refused if a running rebuild has found the pieces first.
+            if place.is_none_or(|place| {
+                place.state == ShardState::Stored && *place != record.shards[shard as usize]
+            }) {
+                return Ok(now);
+            }
+            let is_late = Instant::now() >= deadline;
+            match offered {
+                Err(MetadError::Busy(_)) if !is_late => {
+                    offered = self.cluster.offer_shard(record, shard, backend).await
+                }
+                Err(error) => return Err(error.into()),
+                Ok(()) if is_late => return Err(StoreAgainError::NotRecorded(backend)),
+                Ok(()) => {}
+            }
         }
     }
 }

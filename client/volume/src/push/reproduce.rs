@@ -1,4 +1,4 @@
-//! Makes the very shards of a record again, from the local copy of its datafile.
+//! Makes the very shards of a record again, from the local copy of its datafile or from a copy of its object.
 //!
 //! Encoding is deterministic for one key and salt. But another version of the compressor may give other bytes, and two
 //! ciphertexts under one nonce would break the cipher. So no piece leaves this module unless `k` shards have the hashes
@@ -17,12 +17,21 @@ use qsfs_zstor::record::EncodingRecord;
 use std::sync::Arc;
 
 /// An object whose shards have the hashes of its record.
-pub(super) struct ReproducedStripe {
+pub struct ReproducedStripe {
     encoder: StripeEncoder,
     spool: Spool,
 }
 
 impl ReproducedStripe {
+    /// Returns `None` if the object in `spool` does not give the shards of the record. Blocking.
+    pub fn of_object(record: &EncodingRecord, spool: Spool) -> Result<Option<Self>, TransferError> {
+        let made = Self {
+            encoder: StripeEncoder::new(Stripe::of(record)?),
+            spool,
+        };
+        Ok(made.has_hashes_of(record)?.then_some(made))
+    }
+
     /// Returns `None` if no generation of the key gives the shards of the record.
     pub(super) async fn of(
         context: &TransferContext,
@@ -44,11 +53,7 @@ impl ReproducedStripe {
                     if header.object_bytes() != record.object_bytes {
                         return Ok(None);
                     }
-                    let made = Self {
-                        encoder: StripeEncoder::new(stripe),
-                        spool,
-                    };
-                    if made.has_hashes_of(&record)? {
+                    if let Some(made) = Self::of_object(&record, spool)? {
                         return Ok(Some(made));
                     }
                 }

@@ -115,7 +115,12 @@ impl Healing {
         self.retries
             .insert(datafile, (Instant::now() + pauses.next_pause(), pauses));
         let Err(error) = stored else { return };
-        if stream == Stream::Meta && matches!(error, StoreAgainError::OtherBytes) {
+        if stream == Stream::Meta
+            && matches!(
+                error,
+                StoreAgainError::OtherBytes | StoreAgainError::UnknownHashes
+            )
+        {
             self.replace_by_checkpoint(datafile);
         }
         tracing::warn!(

@@ -127,6 +127,23 @@ impl StripeRemains {
             .find(|bytes| self.stripe.open_header(key, bytes).is_ok())
     }
 
+    /// Returns the ciphertext of a chunk if it authenticates.
+    pub fn authentic_chunk(
+        &self,
+        header: &ObjectHeader,
+        opener: &ChunkOpener,
+        chunk: u32,
+    ) -> Option<Vec<u8>> {
+        let entry = header.entry(chunk);
+        let plain_bytes = header.plain_bytes_of(chunk);
+        self.versions(header.object_range(chunk..chunk + 1))
+            .find(|cipher| {
+                opener
+                    .open(chunk, entry, plain_bytes, cipher.clone())
+                    .is_ok()
+            })
+    }
+
     /// Returns the plaintext of a chunk if it authenticates.
     pub fn open_chunk(
         &self,

@@ -10,7 +10,7 @@ use crate::scratch_table::ScratchError;
 use async_trait::async_trait;
 use bytes::Bytes;
 use parking_lot::Mutex;
-use qsfs_mirror::internal::{Mirror, MirrorState};
+use qsfs_mirror::internal::{Mirror, MirrorError, MirrorState, MirroredDatafile};
 use qsfs_volume::recover::replay::MetaDatafile;
 use qsfs_zstor::id::{DatafileId, Epoch, Stream};
 use qsfs_zstor::key::VolumeKey;
@@ -45,6 +45,18 @@ impl MirrorSet {
             }
         };
         (0..self.0.len()).map(member).collect()
+    }
+
+    /// Lists the files of all mirrors that have a datafile, or a part of it.
+    pub(crate) async fn files_of(
+        &self,
+        id: DatafileId,
+    ) -> Result<Vec<(&Mirror, MirroredDatafile)>, MirrorError> {
+        let mut files = Vec::new();
+        for reader in &self.0 {
+            files.extend(with_id(reader.stored().await?, id).map(|name| (&reader.mirror, *name)));
+        }
+        Ok(files)
     }
 
     /// Lists the journals and checkpoints, each once for every copy.

@@ -1,0 +1,297 @@
+//! Gives the cluster back the datafiles that it cannot read, from mirrors and from disks that it no longer uses.
+//!
+//! ```text
+//! lost record -> its object, chunk by chunk from any copy -> shards with the hashes of the record -> offer to the agents
+//! ```
+//!
+//! No record changes its contents, so snapshots and retained states are healed too. No session is needed, because the
+//! lost datafile may be a journal.
+
+mod object;
+
+use crate::disks::index::PieceIndex;
+use crate::disks::mirror::set::MirrorSet;
+use crate::scratch_table::ScratchError;
+use futures::stream::{self, StreamExt};
+use qsfs_link::Class;
+use qsfs_mirror::internal::MirrorError;
+use qsfs_proto::api::{MetadError, Mutation, ShardReport};
+use qsfs_proto::identity::Identity;
+use qsfs_proto::tls::{TlsError, client_config};
+use qsfs_shards::{PieceFault, ShardClients, StripeHealth};
+use qsfs_volume::backends::{Backends, ZdbConnector};
+use qsfs_volume::cluster::Cluster;
+use qsfs_volume::internal::{LostShards, StoreAgainError};
+use qsfs_volume::kit::RecoveryKit;
+use qsfs_volume::push::COMMIT_DEADLINE;
+use qsfs_volume::push::transfer::TransferError;
+use qsfs_zstor::codec::StripeError;
+use qsfs_zstor::id::{DatafileId, Stream};
+use qsfs_zstor::record::{EncodingRecord, ShardState};
+use serde::Serialize;
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+const RECORDS_PER_PAGE: u32 = 1_000;
+/// Each one may keep a datafile in memory.
+const DATAFILES_AT_ONCE: usize = 2;
+/// After so many datafiles in a row have failed for a reason that is not their own, the others are not tried.
+const FAILURES_MAX: usize = 3;
+
+/// Why a datafile was not restored.
+#[derive(Debug, thiserror::Error)]
+pub enum RestoreError {
+    /// No source has the beginning of the object.
+    #[error("the given mirrors and disks do not have it")]
+    NoCopy,
+    /// All sources lack the same chunk.
+    #[error("the given mirrors and disks do not have its lost part")]
+    NoChunk,
+    /// The hashes of the record are unknown, or are those of another encryption.
+    #[error("its copy cannot be verified; `qsfs extract` can still read its files from there")]
+    OtherHashes,
+    /// No shard is lost for good.
+    #[error(
+        "its shards are on backends that are only down; bring them back, or run `qsfs backend give-up`"
+    )]
+    BackendsDown,
+    /// A mirror does not answer.
+    #[error(transparent)]
+    Mirror(#[from] MirrorError),
+    /// The shards cannot be stored.
+    #[error(transparent)]
+    Store(#[from] StoreAgainError),
+    /// The object cannot be kept on the local disk.
+    #[error(transparent)]
+    Transfer(#[from] TransferError),
+    /// The index of the disks cannot be read.
+    #[error(transparent)]
+    Index(#[from] ScratchError),
+    /// The record contradicts itself.
+    #[error(transparent)]
+    Record(#[from] StripeError),
+    /// A request to metad has failed.
+    #[error(transparent)]
+    Metad(#[from] MetadError),
+    /// The certificate of this machine is unusable.
+    #[error(transparent)]
+    Tls(#[from] TlsError),
+}
+
+impl RestoreError {
+    /// Whether the next datafile will probably fail in the same way, perhaps after minutes.
+    const fn is_general(&self) -> bool {
+        match self {
+            Self::NoCopy
+            | Self::NoChunk
+            | Self::OtherHashes
+            | Self::BackendsDown
+            | Self::Record(_)
+            | Self::Store(StoreAgainError::NoBackend | StoreAgainError::UnknownHashes) => false,
+            Self::Mirror(_)
+            | Self::Store(_)
+            | Self::Transfer(_)
+            | Self::Index(_)
+            | Self::Metad(_)
+            | Self::Tls(_) => true,
+        }
+    }
+}
+
+/// What has become of the lost datafiles. It is a part of the output of `qsfs fsck --json`.
+#[derive(Debug, Default, Serialize)]
+pub struct RestoreReport {
+    /// The datafiles that the cluster can read again.
+    pub restored: BTreeSet<u64>,
+    /// The others, each with the reason.
+    pub not_restored: BTreeMap<u64, String>,
+}
+
+/// The copies of a volume outside its cluster.
+pub struct OutsideCopies<'a> {
+    /// The kit of the volume.
+    pub kit: &'a RecoveryKit,
+    /// The pieces on the given disks.
+    pub disks: Option<&'a Arc<PieceIndex>>,
+    /// The given mirrors.
+    pub mirrors: &'a MirrorSet,
+    /// A private directory, for a datafile that does not fit into the memory.
+    pub scratch: &'a Path,
+}
+
+/// Restores the lost datafiles of one volume.
+pub struct DatafileRestorer<'a> {
+    copies: OutsideCopies<'a>,
+    shards: LostShards,
+    clients: ShardClients,
+}
+
+impl<'a> DatafileRestorer<'a> {
+    /// Asks metad for the backends.
+    pub async fn connect(
+        cluster: Arc<dyn Cluster>,
+        identity: &Identity,
+        copies: OutsideCopies<'a>,
+    ) -> Result<Self, RestoreError> {
+        let clients =
+            ShardClients::new(&cluster.backends().await?, identity)?.in_class(Class::Background);
+        let connector = Arc::new(ZdbConnector {
+            tls: client_config(identity)?,
+        });
+        let backends = Arc::new(Backends::new(Arc::clone(&cluster), connector));
+        Ok(Self {
+            copies,
+            shards: LostShards { cluster, backends },
+            clients,
+        })
+    }
+
+    /// Restores what metad knows to be unreadable, except the datafiles that have failed in `report`. Returns whether
+    /// any was restored. `progress` gets the bytes that are done and all bytes.
+    pub async fn run(
+        &self,
+        report: &mut RestoreReport,
+        progress: &dyn Fn(u64, u64),
+    ) -> Result<bool, RestoreError> {
+        let mut lost = self.find_lost().await?;
+        lost.retain(|id, _| !report.not_restored.contains_key(&id.0));
+        let all_bytes = lost.values().sum();
+        let mut outcomes = stream::iter(lost)
+            .map(async |(id, bytes)| (id, bytes, self.restore(id).await))
+            .buffer_unordered(DATAFILES_AT_ONCE);
+        let mut done_bytes = 0;
+        let mut failures = 0;
+        let mut has_restored = false;
+        while let Some((id, bytes, outcome)) = outcomes.next().await {
+            done_bytes += bytes;
+            progress(done_bytes, all_bytes);
+            match outcome {
+                Ok(false) => {}
+                Ok(true) => {
+                    report.restored.insert(id.0);
+                    has_restored = true;
+                    failures = 0;
+                }
+                Err(error) => {
+                    failures += usize::from(error.is_general());
+                    if failures == FAILURES_MAX {
+                        return Err(error);
+                    }
+                    report.restored.remove(&id.0);
+                    report.not_restored.insert(id.0, error.to_string());
+                }
+            }
+        }
+        Ok(has_restored)
+    }
+
+    /// Reads the journals and checkpoints, and reports their bad shards to metad.
+    pub async fn check_journals(&self) -> Result<(), RestoreError> {
+        let mut after = DatafileId(0);
+        while let Some(page) = self.next_page(Some(Stream::Meta), &mut after).await? {
+            for record in page {
+                let Ok(health) = StripeHealth::check(&self.clients, &record, true).await else {
+                    continue;
+                };
+                let reports: Vec<_> = health
+                    .bad_shards()
+                    .filter_map(|bad| shard_report(&record, bad))
+                    .collect();
+                if !reports.is_empty() {
+                    self.shards
+                        .cluster
+                        .mutate(Mutation::ReportShards { reports }, COMMIT_DEADLINE)
+                        .await?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    async fn next_page(
+        &self,
+        stream: Option<Stream>,
+        after: &mut DatafileId,
+    ) -> Result<Option<Vec<EncodingRecord>>, MetadError> {
+        let volume = self.copies.kit.volume_id;
+        let page = self
+            .shards
+            .cluster
+            .list_records(volume, stream, *after, RECORDS_PER_PAGE)
+            .await?;
+        let Some(last) = page.last() else {
+            return Ok(None);
+        };
+        *after = last.datafile;
+        Ok(Some(page))
+    }
+
+    /// Returns the unreadable datafiles with their sizes. The leader's list has those of retained states too, but it
+    /// follows the records with a delay.
+    async fn find_lost(&self) -> Result<BTreeMap<DatafileId, u64>, MetadError> {
+        self.shards.backends.refresh(Duration::ZERO).await?;
+        let size = |record: &EncodingRecord| (record.datafile, record.object_bytes);
+        let mut lost = BTreeMap::new();
+        let mut after = DatafileId(0);
+        while let Some(page) = self.next_page(None, &mut after).await? {
+            lost.extend(
+                page.iter()
+                    .filter(|record| !self.shards.is_readable(record))
+                    .map(size),
+            );
+        }
+        let mut next = Some(0);
+        while let Some(first) = next {
+            let page = self
+                .shards
+                .cluster
+                .lost_records(self.copies.kit.volume_id, DatafileId(first))
+                .await?;
+            lost.extend(page.iter().map(size));
+            next = page.last().and_then(|last| last.datafile.0.checked_add(1));
+        }
+        Ok(lost)
+    }
+
+    /// Returns false if the datafile has been repaired or released meanwhile.
+    async fn restore(&self, datafile: DatafileId) -> Result<bool, RestoreError> {
+        let volume = self.copies.kit.volume_id;
+        let unreadable = async || {
+            let record = self.shards.record(volume, datafile).await?;
+            Ok::<_, MetadError>(record.filter(|record| !self.shards.is_readable(record)))
+        };
+        let Some(record) = unreadable().await? else {
+            return Ok(false);
+        };
+        if self.shards.can_store(&record).await? {
+            let stripe = object::gather(&self.copies, &self.clients, &record).await?;
+            self.shards.store(record, stripe).await?;
+        }
+        match unreadable().await? {
+            Some(_) => Err(RestoreError::BackendsDown),
+            None => Ok(true),
+        }
+    }
+}
+
+/// Returns the report of a bad shard for metad, unless its backend is only unreachable.
+pub(crate) fn shard_report(
+    record: &EncodingRecord,
+    (shard, fault): (u32, PieceFault),
+) -> Option<ShardReport> {
+    let state = match fault {
+        PieceFault::Unreachable => return None,
+        PieceFault::Missing => ShardState::Missing,
+        PieceFault::Corrupt => ShardState::Corrupt,
+    };
+    Some(ShardReport {
+        volume: record.volume,
+        datafile: record.datafile,
+        shard,
+        backend: record.shards[shard as usize].backend,
+        state,
+        by_scrub: false,
+    })
+}

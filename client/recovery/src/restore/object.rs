@@ -1,0 +1,251 @@
+//! Puts the stored object of a datafile together from copies that may each be damaged. Every chunk authenticates
+//! itself, so each one is taken from the first copy in which it does. Nothing is encrypted anew.
+
+use super::{OutsideCopies, RestoreError};
+use bytes::Bytes;
+use futures::future::join_all;
+use qsfs_disk::media::{DiskMedia, Media};
+use qsfs_mirror::internal::{Mirror, MirrorError, MirroredDatafile};
+use qsfs_shards::ShardClients;
+use qsfs_volume::internal::ReproducedStripe;
+use qsfs_volume::push::spool::Spool;
+use qsfs_volume::push::transfer::TransferError;
+use qsfs_zstor::codec::{ChunkOpener, ObjectHeader, PieceRef, Stripe};
+use qsfs_zstor::id::BackendId;
+use qsfs_zstor::internal::StripeRemains;
+use qsfs_zstor::key::VolumeKey;
+use qsfs_zstor::piece::verify_piece;
+use qsfs_zstor::record::EncodingRecord;
+use std::ops::Range;
+use std::sync::Arc;
+use tokio::task::block_in_place;
+
+/// A request to a mirror takes this many bytes.
+const READ_AHEAD_BYTES: u64 = 4 << 20;
+
+/// One file of a mirror.
+struct MirrorCopy<'a> {
+    mirror: &'a Mirror,
+    name: MirroredDatafile,
+    /// The range that was asked for last, with its bytes if they could be read.
+    ahead: (Range<u64>, Option<Bytes>),
+    /// Set once the mirror has failed. It is not asked again.
+    outage: Option<MirrorError>,
+}
+
+impl MirrorCopy<'_> {
+    async fn read(&mut self, range: Range<u64>) -> Option<Bytes> {
+        if range.start < self.ahead.0.start || range.end > self.ahead.0.end {
+            let end = self
+                .name
+                .bytes()
+                .min(range.start + READ_AHEAD_BYTES)
+                .max(range.end);
+            self.ahead = (range.start..end, self.request(range.start..end).await);
+        }
+        // A bad sector fails a whole request, so the chunks near it are read one by one.
+        let (ahead, Some(bytes)) = &self.ahead else {
+            return self.request(range).await;
+        };
+        let at = |offset: u64| usize::try_from(offset - ahead.start).ok();
+        Some(bytes.slice(at(range.start)?..at(range.end)?))
+    }
+
+    async fn request(&mut self, range: Range<u64>) -> Option<Bytes> {
+        if self.outage.is_some() || range.end > self.name.bytes() {
+            return None;
+        }
+        match self.mirror.read_object(self.name, range, Some).await {
+            Err(error) if !error.is_loss() => {
+                self.outage = Some(error);
+                None
+            }
+            read => read.ok(),
+        }
+    }
+}
+
+/// One stripe, whose pieces are on the given disks, in the cluster, or some in each.
+struct StripeCopy<'a> {
+    remains: StripeRemains,
+    disks: Option<&'a ShardClients>,
+    cluster: Option<(&'a ShardClients, &'a EncodingRecord)>,
+}
+
+impl StripeCopy<'_> {
+    async fn fetch(&mut self, range: Range<u64>) -> &StripeRemains {
+        loop {
+            let needed = self.remains.needed(range.clone());
+            if needed.is_empty() {
+                return &self.remains;
+            }
+            let values = join_all(needed.iter().map(|piece| self.piece(*piece))).await;
+            for (piece, value) in needed.into_iter().zip(values) {
+                self.remains.supply(piece, value);
+            }
+        }
+    }
+
+    /// Returns an intact value of a piece if there is one, or else a damaged one.
+    async fn piece(&self, PieceRef { shard, piece }: PieceRef) -> Option<Bytes> {
+        let key = self
+            .remains
+            .stripe()
+            .piece_key(u32::try_from(shard).ok()?, piece);
+        let on_disks = self.disks.map(|disks| (disks, BackendId(0)));
+        let in_cluster = self
+            .cluster
+            .map(|(clients, record)| (clients, record.shards[shard].backend));
+        let mut damaged = None;
+        for (clients, backend) in on_disks.into_iter().chain(in_cluster) {
+            match clients.unverified(backend, key).await {
+                Some(value) if verify_piece(&value).is_ok() => return Some(value),
+                other => damaged = damaged.or(other),
+            }
+        }
+        damaged
+    }
+}
+
+/// All copies of one datafile.
+struct ObjectCopies<'a> {
+    mirrors: Vec<MirrorCopy<'a>>,
+    stripes: Vec<StripeCopy<'a>>,
+}
+
+impl ObjectCopies<'_> {
+    /// Returns the different headers that authenticate, each with its key. A datafile that was pushed twice has two.
+    async fn headers(
+        &mut self,
+        stripe: &Stripe,
+        key: &VolumeKey,
+    ) -> Vec<(ObjectHeader, VolumeKey)> {
+        let range = 0..stripe.object_header_bytes() as u64;
+        let mut encoded = Vec::new();
+        for copy in &mut self.mirrors {
+            encoded.extend(copy.request(range.clone()).await.map(Vec::from));
+        }
+        for copy in &mut self.stripes {
+            encoded.extend(copy.fetch(range.clone()).await.authentic_header(key));
+        }
+        encoded.sort();
+        encoded.dedup();
+        encoded
+            .iter()
+            .filter_map(|bytes| stripe.open_header(key, bytes).ok())
+            .collect()
+    }
+
+    async fn chunk(
+        &mut self,
+        header: &ObjectHeader,
+        opener: &ChunkOpener,
+        chunk: u32,
+    ) -> Option<Vec<u8>> {
+        let range = header.object_range(chunk..chunk + 1);
+        let open = |cipher| {
+            opener.open(
+                chunk,
+                header.entry(chunk),
+                header.plain_bytes_of(chunk),
+                cipher,
+            )
+        };
+        for copy in &mut self.mirrors {
+            if let Some(cipher) = copy.read(range.clone()).await
+                && open(cipher.to_vec()).is_ok()
+            {
+                return Some(cipher.into());
+            }
+        }
+        for copy in &mut self.stripes {
+            if let Some(cipher) = copy
+                .fetch(range.clone())
+                .await
+                .authentic_chunk(header, opener, chunk)
+            {
+                return Some(cipher);
+            }
+        }
+        None
+    }
+
+    /// Writes the object with this header to `spool`. Returns false if a chunk is lost in all copies.
+    async fn write(
+        &mut self,
+        header: &ObjectHeader,
+        key: &VolumeKey,
+        spool: &Spool,
+    ) -> std::io::Result<bool> {
+        let opener = ChunkOpener::new(key, header.ids());
+        spool.write_at(&header.encode(key), 0)?;
+        for chunk in 0..header.chunks() {
+            let Some(cipher) = self.chunk(header, &opener, chunk).await else {
+                return Ok(false);
+            };
+            spool.write_at(&cipher, header.object_range(chunk..chunk + 1).start)?;
+        }
+        Ok(true)
+    }
+}
+
+/// Returns the object of a record, from the copies outside the cluster and from what the cluster has left.
+pub(super) async fn gather(
+    outside: &OutsideCopies<'_>,
+    cluster: &ShardClients,
+    record: &EncodingRecord,
+) -> Result<ReproducedStripe, RestoreError> {
+    let stripe = Stripe::of(record)?;
+    let files = outside.mirrors.files_of(record.datafile).await?;
+    // An old disk may have the object in the geometry of an earlier policy.
+    let on_disks = outside
+        .disks
+        .map(|index| index.stripes_of(record.volume, record.datafile));
+    let mut on_disks = on_disks.transpose()?.unwrap_or_default();
+    on_disks.retain(|other| other.layout().object_bytes() == record.object_bytes);
+    let disks = outside.disks.map(|index| index.clients());
+    let has_copy = !(files.is_empty() && on_disks.is_empty());
+    // The cluster alone comes last. Its pieces may be damaged in different chunks, which no agent can tell.
+    let stripes = on_disks
+        .into_iter()
+        .map(|other| (other, disks.as_ref()))
+        .chain([(stripe, None)]);
+    let stripes = stripes.map(|(other, disks)| StripeCopy {
+        remains: StripeRemains::new(other),
+        disks,
+        cluster: (other == stripe).then_some((cluster, record)),
+    });
+    let mirrors = files.into_iter().map(|(mirror, name)| MirrorCopy {
+        mirror,
+        name,
+        ahead: (0..0, None),
+        outage: None,
+    });
+    let mut copies = ObjectCopies {
+        mirrors: mirrors.collect(),
+        stripes: stripes.collect(),
+    };
+    let mut reason = if has_copy {
+        RestoreError::NoChunk
+    } else {
+        RestoreError::NoCopy
+    };
+    let media: Arc<dyn Media> = Arc::new(DiskMedia);
+    for (header, key) in copies.headers(&stripe, &outside.kit.key).await {
+        let spool = Spool::new(&media, outside.scratch, record.object_bytes)
+            .map_err(TransferError::Spool)?;
+        if header.object_bytes() == record.object_bytes
+            && copies
+                .write(&header, &key, &spool)
+                .await
+                .map_err(TransferError::Spool)?
+        {
+            match block_in_place(|| ReproducedStripe::of_object(record, spool))? {
+                Some(stripe) => return Ok(stripe),
+                None => reason = RestoreError::OtherHashes,
+            }
+        }
+    }
+    let outage = copies.mirrors.into_iter().find_map(|copy| copy.outage);
+    Err(outage.map_or(reason, RestoreError::Mirror))
+}

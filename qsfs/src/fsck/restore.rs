@@ -1,0 +1,116 @@
+//! `qsfs fsck --repair --from`: restores lost datafiles before a check, and those that the check finds.
+
+use crate::disks::GivenDisks;
+use crate::output::printable;
+use crate::progress;
+use crate::scratch::{ScratchVolume, TemporaryDir};
+use anyhow::Context as _;
+use clap::Args;
+use qsfs_proto::units::counted;
+use qsfs_recovery::internal::{DatafileRestorer, FsckOutcome, RestoreReport};
+use qsfs_zstor::id::ClientId;
+use qsfs_zstor::random::os_rng;
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+/// A check may find a lost journal, the next one lost contents, and the third a further bad shard. A disk that loses
+/// all it gets must not keep the command running.
+const CHECKS_MAX: usize = 4;
+
+#[derive(Debug, Args)]
+pub(super) struct RestoreArguments {
+    /// With --repair: take lost data from this mirror or old disk, given as for `qsfs extract`. Repeat this for each
+    #[arg(long, value_name = "SOURCE", requires = "repair")]
+    from: Vec<PathBuf>,
+    /// File with the key and the server of the bucket, as for `qsfs mirror` [default: the variables of AWS]
+    #[arg(long, value_name = "FILE", requires = "from")]
+    credentials: Option<PathBuf>,
+}
+
+impl RestoreArguments {
+    /// Runs `check`. If sources are given, it is repeated for as long as they restore something.
+    pub(super) async fn around(
+        &self,
+        scratch: &ScratchVolume,
+        check: impl AsyncFn() -> anyhow::Result<FsckOutcome>,
+    ) -> anyhow::Result<FsckOutcome> {
+        if self.from.is_empty() {
+            return check().await;
+        }
+        let given = GivenDisks::find(&scratch.kit, &self.from, self.credentials.as_deref())?;
+        let dir = TemporaryDir::for_disks(Some(scratch.dir.path()), &given)?;
+        let sources = given.open(dir.path())?;
+        let metad = Arc::new(scratch.context.client(ClientId::random(&mut os_rng()))?);
+        let restorer =
+            DatafileRestorer::connect(metad, scratch.context.identity(), sources.copies()).await?;
+        let mut report = RestoreReport::default();
+        restore(&restorer, &mut report).await?;
+        let mut checked = check().await;
+        for _ in 1..CHECKS_MAX {
+            match &checked {
+                Ok(outcome) if outcome.report.problems.is_empty() => break,
+                Ok(_) => {}
+                Err(_) => restorer.check_journals().await?,
+            }
+            if !restore(&restorer, &mut report).await? {
+                break;
+            }
+            checked = check().await;
+        }
+        match checked {
+            Ok(outcome) => Ok(FsckOutcome {
+                restore: Some(report),
+                ..outcome
+            }),
+            Err(error) => {
+                for line in lines(&report) {
+                    eprintln!("{}", printable(&line));
+                }
+                Err(error)
+            }
+        }
+    }
+}
+
+async fn restore(
+    restorer: &DatafileRestorer<'_>,
+    report: &mut RestoreReport,
+) -> anyhow::Result<bool> {
+    let bar = progress::bytes("restoring");
+    let progress = |done, total| {
+        bar.set_length(total);
+        bar.set_position(done);
+    };
+    let restored = Box::pin(restorer.run(report, &progress)).await;
+    bar.finish_and_clear();
+    restored.with_context(|| {
+        format!(
+            "{} and then stopped; the same command continues",
+            lines(report)[0]
+        )
+    })
+}
+
+/// Says how many datafiles were restored, and gives each reason for the others once.
+pub(super) fn lines(report: &RestoreReport) -> Vec<String> {
+    let mut reasons = BTreeMap::<_, Vec<_>>::new();
+    for (datafile, reason) in &report.not_restored {
+        reasons.entry(reason).or_default().push(datafile);
+    }
+    let failed = reasons.iter().map(|(reason, datafiles)| {
+        let others = match datafiles.len() - 1 {
+            0 => String::new(),
+            count => format!(" (and {count} more)"),
+        };
+        format!(
+            "datafile {}{others} was not restored: {reason}",
+            datafiles[0]
+        )
+    });
+    let restored = format!(
+        "restored {}",
+        counted(report.restored.len() as u64, "datafile")
+    );
+    std::iter::once(restored).chain(failed).collect()
+}
