@@ -17,6 +17,7 @@
 mod admin;
 mod age;
 mod checks;
+mod damage;
 mod events;
 mod extraction;
 mod failures;

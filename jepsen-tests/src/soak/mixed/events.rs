@@ -83,6 +83,8 @@ pub enum SoakEvent {
     Authority,
     /// A tree is moved in, also while the command is killed, and is then read through the snapshots by date
     MoveIn,
+    /// A journal and a datafile are damaged on all disks, and are healed from the mirror
+    Damage,
 }
 
 impl SoakEvent {
@@ -162,6 +164,7 @@ impl SoakEvent {
             Self::Age => soak.push_until_checkpoint(),
             Self::Join => soak.join_extents(),
             Self::Away => soak.carry_location_away(),
+            Self::Damage => soak.heal_from_mirror(),
             Self::MoveIn => soak.move_in(),
             Self::Authority => soak.replace_authority(),
         }

@@ -22,7 +22,7 @@ pub(super) struct SoakMirror {
 }
 
 impl SoakMirror {
-    fn kill_follower(&mut self) {
+    pub(super) fn kill_follower(&mut self) {
         if let Some(mut follower) = self.follower.take() {
             let _ = follower.kill();
             let _ = follower.wait();
