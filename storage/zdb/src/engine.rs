@@ -48,6 +48,7 @@ mod series;
 mod settings;
 mod shared_disk;
 mod snapshot;
+mod spacing;
 mod store;
 #[cfg(test)]
 mod tests;

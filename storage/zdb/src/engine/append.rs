@@ -5,6 +5,7 @@ use super::commit::{PlannedEntry, WriteResult};
 use super::header_copies::HeaderCopies;
 use super::index::EntryLocation;
 use super::recent_entries::{CompletedDatafile, RecentEntries};
+use super::spacing::PieceSpacing;
 use super::store::{ActiveDatafile, DatafileStore, append_counters, file_header, file_name};
 use qsfs_disk::datafile::{Datafile, DatafileError, FrameParts};
 
@@ -79,10 +80,8 @@ impl DatafileStore {
             .collect();
         let crcs: Vec<u32> = run.iter().map(|entry| entry.value_crc).collect();
         self.fill_ahead(writer, run);
-        let offsets = match self.pace.is_slow() {
-            true => writer.active.append_batch(&frames)?,
-            false => writer.active.append_summed(&frames, &crcs)?,
-        };
+        let crcs = (!self.pace.is_slow()).then_some(&crcs[..]);
+        let offsets = writer.spacing.append(&mut writer.active, &frames, crcs)?;
         let mut state = self.state.write();
         let file = state.active;
         for (entry, offset) in run.iter_mut().zip(offsets) {
@@ -182,6 +181,7 @@ impl DatafileStore {
         });
         writer.active = fresh;
         writer.header_copies = HeaderCopies::default();
+        writer.spacing = PieceSpacing::default();
         Ok(())
     }
 

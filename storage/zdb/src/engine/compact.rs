@@ -19,6 +19,7 @@ use super::entry::EntryHeader;
 use super::header_copies::HeaderCopies;
 use super::index::EntryLocation;
 use super::snapshot::{EntryInfo, FrameKind};
+use super::spacing::PieceSpacing;
 use super::store::{DatafileStore, append_counters, file_header, file_name};
 use bytes::Bytes;
 use qsfs_disk::datafile::{
@@ -46,6 +47,7 @@ pub(super) struct CompactionOutput {
     pub(super) number: u32,
     pub(super) datafile: Datafile,
     header_copies: HeaderCopies,
+    spacing: PieceSpacing,
     /// Length before this compaction.
     before: u64,
 }
@@ -372,7 +374,7 @@ impl DatafileStore {
             .store(output.copied_bytes() + piece, Ordering::Release);
         // A releasing store alone does not keep later writes behind it.
         fence(Ordering::Release);
-        let offsets = output.datafile.append_batch(&frames)?;
+        let offsets = output.spacing.append(&mut output.datafile, &frames, None)?;
         self.written_copy_bytes
             .store(output.copied_bytes(), Ordering::Release);
         if let Err(error) = output.datafile.write_out(offsets[0]) {
@@ -460,6 +462,7 @@ impl DatafileStore {
             number,
             datafile,
             header_copies: HeaderCopies::default(),
+            spacing: PieceSpacing::default(),
             before: 0,
         })
     }

@@ -15,6 +15,8 @@ pub(super) const KIND_COUNTERS: u8 = 3;
 pub(super) const KIND_SET_LINKED: u8 = 4;
 /// Copies of the headers of earlier entries, see [`super::header_copies`].
 pub(super) const KIND_HEADER_COPIES: u8 = 5;
+/// Zeros between two entries, see [`super::spacing`].
+pub(super) const KIND_PADDING: u8 = 6;
 
 /// Longest key in the protocol.
 pub const KEY_BYTES_MAX: usize = 255;

@@ -20,6 +20,7 @@ use super::pending::PendingEntries;
 use super::read::ReadAhead;
 use super::recent_entries::{CompletedDatafile, RecentEntries};
 use super::settings::StoredSettings;
+use super::spacing::PieceSpacing;
 use super::{EngineError, EngineOptions, SyncPolicy, snapshot};
 use parking_lot::{Condvar, Mutex, RwLock};
 use qsfs_disk::datafile::{Datafile, DatafileError, DatafileHeader, DatafileReader, FrameParts};
@@ -129,6 +130,7 @@ pub(super) struct ActiveDatafile {
     pub(super) counters: NamespaceCounters,
     pub(super) free_space: FreeSpace,
     pub(super) header_copies: HeaderCopies,
+    pub(super) spacing: PieceSpacing,
     pub(super) recent_entries: RecentEntries,
     /// Small appends that must still come before the datafile is extended ahead again.
     pub(super) appends_until_fill: u8,
@@ -261,6 +263,7 @@ impl DatafileStore {
                 counters: loaded.counters,
                 free_space: FreeSpace::default(),
                 header_copies: loaded.header_copies,
+                spacing: PieceSpacing::default(),
                 appends_until_fill: 0,
             }),
             next_file: AtomicU32::new(loaded.next_file),

@@ -166,3 +166,43 @@ fn a_lost_block_of_compacted_entries_is_never_a_wrong_answer() {
     }
     assert!(harmed > 20, "{harmed} of {length} bytes");
 }
+
+#[test]
+fn a_lost_block_leaves_one_of_two_copies_of_a_journal() {
+    let key = |journal: u8, shard: u8| [&b"q1"[..], &[journal; 40], &[0, shard], &[0; 4]].concat();
+    let value = |journal: u8| vec![journal; 300 + 450 * usize::from(journal)];
+    let media = SimMedia::new();
+    let (_engine, namespace) = opened(&media);
+    for journal in 0..12 {
+        set(&namespace, &key(journal, 0), &value(journal)).unwrap();
+        if journal % 2 == 1 {
+            // These two copies become neighbours only through the compaction.
+            set(&namespace, b"garbage", &vec![1; 50_000]).unwrap();
+        }
+        set(&namespace, &key(journal, 2), &value(journal)).unwrap();
+    }
+    delete(&namespace, b"garbage").unwrap();
+    let lose_each_block = |file: &Path| {
+        let contents = media.contents(file).unwrap();
+        for block in 0..=contents.iter().rposition(|byte| *byte != 0).unwrap() / BLOCK {
+            let after = media.clone_durable();
+            lose(&after, file, block * BLOCK, BLOCK);
+            let (engine, namespace) = opened(&after);
+            for journal in 0..12 {
+                let copies =
+                    [0, 2].map(|shard| namespace.get_blocking(&key(journal, shard)).ok().flatten());
+                assert!(
+                    copies.contains(&Some(value(journal).into())),
+                    "journal {journal}, block {block} of {file:?}"
+                );
+            }
+            engine.close();
+        }
+    };
+    let first = datafiles(&media).remove(0);
+    lose_each_block(&first);
+    namespace.jump().unwrap();
+    namespace.compact_now().unwrap();
+    assert!(!media.exists(&first));
+    lose_each_block(&datafiles(&media).pop().unwrap());
+}
