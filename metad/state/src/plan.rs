@@ -27,6 +27,7 @@ pub mod facts;
 pub mod free_space;
 pub mod index;
 pub(crate) mod limit_shortage;
+pub(crate) mod names;
 pub(crate) mod needed_copies;
 pub(crate) mod offers;
 pub mod rebalance;

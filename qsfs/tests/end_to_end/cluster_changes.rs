@@ -3,6 +3,7 @@
 mod older_backup;
 
 use crate::filled_cluster::{FilledCluster, assert_has};
+use crate::names::journals;
 use qsfs_jepsen_tests::daemons::free_address;
 use qsfs_jepsen_tests::wait::holds;
 use qsfs_jepsen_tests::wait_for;
@@ -111,8 +112,14 @@ fn wait_for_geometry(test: &FilledCluster, data: u64, parity: u64) {
         let status = test.cluster.status()?;
         let volume = &status.volumes[0];
         let shards: u64 = status.backends.iter().map(|backend| backend.shards).sum();
+        // A policy of whole copies gives journals twice as many.
+        let doubled = if data == 1 {
+            journals(&test.cluster)?.len() as u64
+        } else {
+            0
+        };
         holds(
-            volume.to_reencode == 0 && shards == volume.datafiles * (data + parity),
+            volume.to_reencode == 0 && shards == (volume.datafiles + doubled) * (data + parity),
             format!("{status:?}"),
         )
     });
@@ -160,7 +167,8 @@ fn agents_reencode_a_volume_to_its_new_policy() {
         let status = test.cluster.status()?;
         let shards: u64 = status.backends.iter().map(|backend| backend.shards).sum();
         holds(
-            shards == status.volumes[0].datafiles * 2,
+            shards == (status.volumes[0].datafiles + journals(&test.cluster)?.len() as u64) * 2
+                && status.volumes[0].to_reencode == 0,
             format!("{status:?}"),
         )
     });

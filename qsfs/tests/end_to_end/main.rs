@@ -55,6 +55,7 @@ mod monitoring;
 mod mount_helpers;
 mod move_in;
 mod moved_cluster;
+mod names;
 mod nat;
 mod notify;
 mod offline;

@@ -1,6 +1,7 @@
 //! Existing data is spread over a disk that is attached later.
 
 use crate::harness::dev_cluster;
+use crate::names::journals;
 use qsfs_jepsen_tests::dev_cluster::shell;
 use qsfs_jepsen_tests::wait::holds;
 use qsfs_jepsen_tests::wait_for;
@@ -79,7 +80,11 @@ fn a_new_disk_takes_its_share_unless_repairs_are_paused() {
         });
     // The backend of the second location stays fuller, because the policy needs it for every datafile.
     let second = status.backends.iter().find(|b| b.location == "loc2");
-    assert_eq!(second.unwrap().shards, status.volumes[0].datafiles);
+    let second_copies = journals(&cluster).unwrap().len() as u64;
+    assert_eq!(
+        second.unwrap().shards,
+        status.volumes[0].datafiles + second_copies
+    );
 
     eprintln!("-- the first location alone has the file");
     cluster.evict();

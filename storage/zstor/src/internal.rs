@@ -2,3 +2,4 @@
 
 pub use crate::codec::remains::StripeRemains;
 pub use crate::codec::spare_buffers::{SharedSpareBuffers, SpareBuffers};
+pub use crate::placement::names::{NamesMargin, names_geometry, names_margin, place_names};

@@ -5,7 +5,7 @@
 //! should have its own backend. When not all of this is possible, requirements are relaxed in this order: survival of
 //! locations (one by one), survival of nodes (one by one), one backend per shard (two shards per backend, then three,
 //! ...). The loss of any one backend must always be survivable. A stripe is not below policy merely because some of its
-//! shards share a backend.
+//! shards share a backend. Stripes of journals and checkpoints keep a further shard to spare where they can.
 //!
 //! Invariants: the functions are pure and deterministic, whatever the order of the candidates; a placement is at full
 //! policy whenever that is possible; shards are spread evenly over locations, then nodes, then backends, then by free
@@ -23,6 +23,7 @@ mod capacity;
 mod choose;
 mod geometry;
 mod moves;
+pub(crate) mod names;
 mod roomiest;
 mod tree;
 

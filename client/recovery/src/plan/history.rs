@@ -27,10 +27,13 @@ pub fn deleted_volume(
     found: &[&FoundStripe],
     others: &[Volume],
 ) -> Option<Volume> {
-    let journals = found
-        .iter()
-        .filter(|one| one.stripe.ids().stream == Stream::Meta);
-    let newest = journals.max_by_key(|one| (one.stripe.ids().epoch, one.stripe.ids().datafile))?;
+    let newest_of = |stream| {
+        let stripes = found.iter().filter(|one| one.stripe.ids().stream == stream);
+        stripes.max_by_key(|one| (one.stripe.ids().epoch, one.stripe.ids().datafile))
+    };
+    let journal = newest_of(Stream::Meta)?;
+    // Journals have more parity than the policy.
+    let newest = newest_of(Stream::Data).unwrap_or(journal);
     let mut volume = backed_up.unwrap_or_else(|| Volume {
         id: kit.volume_id,
         name: kit.volume.clone(),

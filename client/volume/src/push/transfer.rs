@@ -17,7 +17,8 @@ use crate::store::saved_records::SavedRecords;
 use parking_lot::Mutex;
 use qsfs_proto::api::MetadError;
 use qsfs_zstor::codec::{ObjectIds, PIECE_BYTES, Stripe, StripeError};
-use qsfs_zstor::id::{BackendId, Salt, VolumeId};
+use qsfs_zstor::id::{BackendId, Salt, Stream, VolumeId};
+use qsfs_zstor::internal::{names_geometry, place_names};
 use qsfs_zstor::key::VolumeKey;
 use qsfs_zstor::placement::narrowed_geometry;
 use qsfs_zstor::policy::{Geometry, Policy};
@@ -143,7 +144,10 @@ pub(super) async fn transfer_or_continue(
     {
         Some(upload) => upload,
         None => {
-            let geometry = fitting_geometry(context, &BTreeSet::new()).await;
+            let geometry = match geometry_with_margin(context, file) {
+                Some(geometry) => geometry,
+                None => fitting_geometry(context, &BTreeSet::new()).await,
+            };
             begin(context, file, geometry).await?
         }
     };
@@ -159,7 +163,11 @@ pub(super) async fn transfer_or_continue(
             return stored;
         }
         let geometry = fitting_geometry(context, &upload.silent_backends()).await;
-        if geometry.total() >= upload.geometry().total() {
+        let is_easier = match upload.has_names_geometry() {
+            true => !is_outage(context, &upload, &stored),
+            false => geometry.total() < upload.geometry().total(),
+        };
+        if !is_easier {
             if upload.has_stored_pieces() && upload.is_worth_continuing() {
                 interrupted.keep(id, upload);
             }
@@ -169,6 +177,38 @@ pub(super) async fn transfer_or_continue(
         drop(upload);
         upload = begin(context, file, geometry).await?;
     }
+}
+
+/// Returns the geometry that lets a journal or checkpoint survive more than the policy, if the backends for it are up
+/// and no acknowledged write needs the space. Otherwise metad re-encodes the datafile later.
+fn geometry_with_margin(context: &TransferContext, file: &LocalFile) -> Option<Geometry> {
+    let policy = context.policy();
+    let geometry = names_geometry(&policy).filter(|_| file.name.stream == Stream::Meta)?;
+    let backends = &context.backends;
+    // The margin at most doubles the size, and the datafile itself already counts as used.
+    let space = backends.volume_space(&context.store, policy.geometry)?;
+    let shard_bytes = file.bytes.div_ceil(geometry.data() as u64);
+    let candidates = backends.candidates(&backends.unfit());
+    (space.left_bytes >= file.bytes
+        && place_names(&policy, shard_bytes, &candidates, &[]).is_some())
+    .then_some(geometry)
+}
+
+/// Whether an upload has failed only because the cluster is out of reach, so that another geometry would fail too.
+fn is_outage(
+    context: &TransferContext,
+    upload: &Upload,
+    stored: &Result<StoredStripe, TransferError>,
+) -> bool {
+    let answering = context.backends.candidates(&upload.silent_backends()).len();
+    matches!(
+        stored,
+        Err(TransferError::Metad(
+            MetadError::NoQuorum(_) | MetadError::Unreachable(_)
+        ))
+    ) || (answering < 2
+        && upload.is_worth_continuing()
+        && context.backends.only_one_left().is_none())
 }
 
 /// Returns the geometry of the policy, or a narrower geometry if too few backends are up. Backends in `silent` do not

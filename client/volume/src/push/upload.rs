@@ -21,7 +21,7 @@ use qsfs_proto::api::MetadError;
 use qsfs_zdb::client::ClientError;
 use qsfs_zstor::codec::{EncodedPiece, PIECE_BYTES, ShardHashes, Stripe, StripeEncoder};
 use qsfs_zstor::id::{BackendId, Epoch, ShardHash};
-use qsfs_zstor::internal::SpareBuffers;
+use qsfs_zstor::internal::{SpareBuffers, names_geometry, place_names};
 use qsfs_zstor::placement::{Placement, choose};
 use qsfs_zstor::policy::{Geometry, Policy};
 use qsfs_zstor::record::EncodingRecord;
@@ -115,6 +115,10 @@ impl Upload {
 
     pub(super) fn geometry(&self) -> Geometry {
         self.stripe.layout().geometry()
+    }
+
+    pub(super) fn has_names_geometry(&self) -> bool {
+        names_geometry(&self.conditions.policy) == Some(self.geometry())
     }
 
     pub(super) fn silent_backends(&self) -> BTreeSet<BackendId> {
@@ -334,7 +338,8 @@ impl Attempt<'_> {
         let policy = &self.upload.conditions.policy;
         let geometry = self.upload.geometry();
         let mut refusal = None;
-        if geometry == policy.geometry && kept.iter().all(Option::is_none) {
+        let is_narrowed = geometry != policy.geometry && !self.upload.has_names_geometry();
+        if !is_narrowed && kept.iter().all(Option::is_none) {
             let answer = match context.cluster.placement(context.volume, shard_bytes).await {
                 Err(error @ MetadError::PolicyUnmet(_)) => {
                     refusal = Some(error);
@@ -344,13 +349,19 @@ impl Attempt<'_> {
             };
             // Check the number of backends too, because metad may already place shards for a newer policy.
             if let Some(answer) = answer
-                && answer.backends.len() == kept.len()
+                && answer.backends.len() == policy.geometry.total()
                 && !answer
                     .backends
                     .iter()
                     .any(|backend| without.contains(backend) || unfit.contains(backend))
             {
-                let backends = answer.backends;
+                let mut backends = answer.backends;
+                if backends.len() < geometry.total() {
+                    // metad has placed the copies that the policy needs. A journal has as many again.
+                    let candidates = context.backends.candidates(&(&without | unfit));
+                    backends = place_names(policy, shard_bytes, &candidates, &backends)
+                        .unwrap_or_else(|| backends.repeat(2));
+                }
                 let full_policy = answer.full_policy;
                 let missing = answer.missing;
                 return Ok(Placement {

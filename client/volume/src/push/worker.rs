@@ -8,7 +8,7 @@ use super::transfer::{StoredStripe, TransferContext, TransferError, transfer_or_
 use super::{COMMIT_DEADLINE, PushCommand, PushStatus, TRANSFERS_MAX, release, unfinished};
 use qsfs_proto::api::{Head, MetadError, Mutation};
 use qsfs_proto::clock::millis;
-use qsfs_zstor::id::{DatafileId, Salt};
+use qsfs_zstor::id::{DatafileId, Salt, Stream};
 use qsfs_zstor::record::EncodingRecord;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -286,8 +286,12 @@ impl PushWorker {
             return RecordOrigin::Ours;
         }
         let is_alike = (ours.stream, ours.plain_bytes) == (record.stream, record.plain_bytes);
-        // Re-encoding gives a stripe a new salt.
-        let is_reencoded = ours.epoch == record.epoch && ours.geometry != record.geometry;
+        // Re-encoding gives a stripe a new salt. A journal that only gets better places keeps its geometry.
+        let is_placed_anew = record.stream == Stream::Meta
+            && record.version > 0
+            && ours.object_bytes == record.object_bytes;
+        let is_reencoded =
+            ours.epoch == record.epoch && (ours.geometry != record.geometry || is_placed_anew);
         // A recovery from the backends also records what was stored and never committed.
         let is_recovered = record.epoch.0 < self.context.cluster.began_anew();
         if is_alike && (is_reencoded || is_recovered) {

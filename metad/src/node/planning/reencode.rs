@@ -1,5 +1,6 @@
 //! Brings the datafiles of a volume to the geometry of its policy, one at a time. Datafiles have another geometry after
-//! a change of the policy, or if they were pushed while too few backends were up.
+//! a change of the policy, or if they were pushed while too few backends were up. Journals and checkpoints are also
+//! re-encoded if that gives them a greater margin beyond the policy.
 //!
 //! ```text
 //! place a new stripe -> each of its agents reads the object and stores its own shards
@@ -17,11 +18,14 @@ use crate::node::service::candidates;
 use crate::placement;
 use crate::plan::index::PAGE;
 use crate::state::command::Command;
+use qsfs_metad_state::internal::{has_outdated_geometry, names_without_margin, wider_stripe};
 use qsfs_proto::api::{AgentOrder, AgentReport, Backend, Volume};
 use qsfs_proto::backoff::Backoff;
 use qsfs_proto::ticks::next_idle_tick;
 use qsfs_zstor::codec::Stripe;
 use qsfs_zstor::id::{AgentId, BackendId, DatafileId, Salt, ShardHash, VolumeId};
+use qsfs_zstor::placement::Candidate;
+use qsfs_zstor::policy::Geometry;
 use qsfs_zstor::random::os_rng;
 use qsfs_zstor::record::EncodingRecord;
 use std::collections::BTreeMap;
@@ -42,6 +46,10 @@ const ATTEMPTS_MAX: u32 = 3;
 const REST_MAX: Duration = Duration::from_secs(60);
 /// Pauses after a datafile could not be re-encoded.
 const RETRY_PAUSES: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_secs(20));
+/// Pauses between passes over the journals and checkpoints that lack their margin.
+const NAMES_PAUSES: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_secs(60));
+/// A pass leaves a volume after this many of its records in a row could not be widened.
+const NAMES_MISSES_MAX: usize = 256;
 /// Capacity of the queue of answers. No stripe has that many agents.
 const ANSWERS_MAX: usize = 256;
 
@@ -57,6 +65,8 @@ pub(crate) struct Reencoder {
 impl Reencoder {
     /// Re-encodes one datafile after another while this node leads. Runs until it is dropped.
     pub(crate) async fn run(self) {
+        let mut names_pauses = NAMES_PAUSES;
+        let mut names_due = Instant::now();
         loop {
             next_idle_tick().await;
             let volumes = self.memory.with_term(|term| {
@@ -67,21 +77,96 @@ impl Reencoder {
             for volume in volumes.unwrap_or_default() {
                 self.reencode_volume(volume).await;
             }
+            if Instant::now() >= names_due {
+                match self.widen_names().await {
+                    true => names_pauses.reset(),
+                    false => names_due = Instant::now() + names_pauses.next_pause(),
+                }
+            }
         }
+    }
+
+    /// Gives journals and checkpoints their margin. Returns false if that was not possible for all of them.
+    async fn widen_names(&self) -> bool {
+        let lacking = self
+            .memory
+            .with_term(|term| names_without_margin(&term.index))
+            .unwrap_or_default();
+        let mut misses = BTreeMap::<VolumeId, usize>::new();
+        let mut is_complete = true;
+        // The newest come first, because the present needs them.
+        for (volume, datafile) in Vec::from_iter(lacking.iter()).into_iter().rev() {
+            let misses = misses.entry(volume).or_default();
+            if *misses >= NAMES_MISSES_MAX {
+                continue;
+            }
+            if !self.wait_for_repairs().await {
+                break;
+            }
+            let begun = Instant::now();
+            let is_done = self.widen(volume, datafile).await.unwrap_or_else(|error| {
+                tracing::warn!(
+                    %volume, %datafile, %error,
+                    "a journal or checkpoint did not get its extra parity; it is tried again later"
+                );
+                false
+            });
+            *misses = if is_done { 0 } else { *misses + 1 };
+            is_complete &= is_done;
+            sleep(begun.elapsed().min(REST_MAX)).await;
+        }
+        is_complete
+    }
+
+    /// Returns false if no better stripe fits, or if the volume is removed.
+    async fn widen(&self, id: VolumeId, datafile: DatafileId) -> Result<bool, ReencodeFailure> {
+        let machine = self.consensus.machine();
+        let Some(volume) = machine.read(|state| state.volume(id))? else {
+            return Ok(false);
+        };
+        let Some(record) = machine.read(|state| state.record(id, datafile))? else {
+            return Ok(true);
+        };
+        self.widen_record(&volume, &record).await
+    }
+
+    async fn widen_record(
+        &self,
+        volume: &Volume,
+        old: &EncodingRecord,
+    ) -> Result<bool, ReencodeFailure> {
+        let candidates = self.candidates()?;
+        let wider = self
+            .consensus
+            .machine()
+            .read(|state| wider_stripe(state, volume, old, candidates))?;
+        let Some((geometry, placed)) = wider else {
+            return Ok(false);
+        };
+        self.replace(old, new_stripe(old, geometry)?, placed)
+            .await?;
+        Ok(true)
+    }
+
+    /// Waits while repairs run or are paused. Returns false if this node does not lead.
+    async fn wait_for_repairs(&self) -> bool {
+        // Rebalancing goes on while re-encoding is stuck, and must not keep it from continuing.
+        let count_repairs =
+            |term: &mut LeaderTerm| term.facts.running.len() - term.rebalancer.running(&term.facts);
+        while let Some(repairs) = self.memory.with_term(count_repairs) {
+            if repairs == 0 && !self.is_paused() {
+                return true;
+            }
+            sleep(LOOK_EVERY).await;
+        }
+        false
     }
 
     async fn reencode_volume(&self, id: VolumeId) {
         let mut after = DatafileId(0);
         let mut attempts = 0;
         let mut pauses = RETRY_PAUSES;
-        // Rebalancing goes on while re-encoding is stuck, and must not keep it from continuing.
-        let count_repairs =
-            |term: &mut LeaderTerm| term.facts.running.len() - term.rebalancer.running(&term.facts);
-        while let Some(repairs) = self.memory.with_term(count_repairs) {
-            if repairs > 0 || self.is_paused() {
-                sleep(LOOK_EVERY).await;
-                continue;
-            }
+        while self.wait_for_repairs().await {
             let machine = self.consensus.machine();
             let Ok(Some(volume)) = machine.read(|state| state.volume(id)) else {
                 return;
@@ -95,7 +180,7 @@ impl Reencoder {
                 .unwrap_or_default();
             let outdated = page
                 .iter()
-                .find(|record| record.geometry != volume.policy.geometry);
+                .find(|record| has_outdated_geometry(record, &volume.policy));
             let Some(reached) = outdated.or(page.last()) else {
                 return;
             };
@@ -130,12 +215,16 @@ impl Reencoder {
         controls.is_ok_and(|controls| controls.heal_paused_ms.is_some())
     }
 
-    /// Chooses the backends of a stripe that meets the policy, in the order of its shards.
-    fn place(&self, volume: &Volume, shard_bytes: u64) -> Result<Vec<BackendId>, ReencodeFailure> {
+    fn candidates(&self) -> Result<Vec<Candidate>, ReencodeFailure> {
         let mut backends = self.consensus.machine().read(|state| state.backends())?;
         self.memory
             .with_term(|term| backends.retain(|backend| can_reencode(term, backend)));
-        let candidates = candidates(&self.memory, &backends);
+        Ok(candidates(&self.memory, &backends))
+    }
+
+    /// Chooses the backends of a stripe that meets the policy, in the order of its shards.
+    fn place(&self, volume: &Volume, shard_bytes: u64) -> Result<Vec<BackendId>, ReencodeFailure> {
+        let candidates = self.candidates()?;
         let placed = placement::place_stripe(&volume.policy, shard_bytes, &candidates)?;
         match placed.full_policy {
             true => Ok(placed.backends),
@@ -144,9 +233,20 @@ impl Reencoder {
     }
 
     async fn reencode(&self, volume: &Volume, old: &EncodingRecord) -> Result<(), ReencodeFailure> {
-        let stripe =
-            Stripe::of(old)?.reencoded(volume.policy.geometry, Salt::random(&mut os_rng()))?;
+        if self.widen_record(volume, old).await? {
+            return Ok(());
+        }
+        let stripe = new_stripe(old, volume.policy.geometry)?;
         let placed = self.place(volume, stripe.layout().stored_shard_bytes())?;
+        self.replace(old, stripe, placed).await
+    }
+
+    async fn replace(
+        &self,
+        old: &EncodingRecord,
+        stripe: Stripe,
+        placed: Vec<BackendId>,
+    ) -> Result<(), ReencodeFailure> {
         let mut backends = self.consensus.machine().read(|state| state.backends())?;
         let unknown = vec![ShardHash::from_bytes([0; 32]); placed.len()];
         let planned = stripe.record(&unknown, &placed)?;
@@ -248,6 +348,10 @@ impl Reencoder {
         }
         Ok(agreed.unwrap_or_default())
     }
+}
+
+fn new_stripe(old: &EncodingRecord, geometry: Geometry) -> Result<Stripe, ReencodeFailure> {
+    Ok(Stripe::of(old)?.reencoded(geometry, Salt::random(&mut os_rng()))?)
 }
 
 /// Whether the agent of a backend is connected and understands the order to re-encode. Older agents do not, and are

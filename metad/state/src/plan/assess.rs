@@ -1,5 +1,6 @@
 //! Assesses a record: what it survives now, and what has to be done for it.
 
+use super::names::{has_names_geometry, has_outdated_geometry};
 use crate::placement::{self, SiteMap};
 use qsfs_types::api::{Backend, Intent, Verdict};
 use qsfs_types::status::LossBudget;
@@ -56,7 +57,7 @@ pub fn shard_health(shard: &Shard, backend: Option<&Backend>) -> ShardHealth {
 pub struct Assessment {
     /// The losses that the record still survives.
     pub budget: LossBudget,
-    /// Readable shards beyond `k`. Negative if the record is unreadable.
+    /// Readable shards beyond `k`, without the extra parity of journals. Negative if the record is unreadable.
     pub spare: i8,
     /// The readable shards do not satisfy the policy.
     pub below_policy: bool,
@@ -91,15 +92,29 @@ pub fn assess(record: &EncodingRecord, policy: &Policy, sites: &SiteMap) -> Asse
     let readable = count(ShardHealth::readable);
     let now = placement::survival(record, sites, |index| health[index].readable());
     let later = placement::survival(record, sites, |_| true);
-    let to_reencode = record.geometry != policy.geometry;
+    let mut budget = placement::budget(now);
+    let mut spare = small(readable) - small(record.geometry.data());
+    if has_names_geometry(record, policy) {
+        // The extra parity must neither put a journal behind the contents in the queue, nor raise the status figures.
+        let extra = small(record.geometry.parity() - policy.geometry.parity());
+        spare -= spare.clamp(0, extra);
+        let (_, parity): (u32, u32) = policy.geometry.into();
+        for losses in [
+            &mut budget.locations,
+            &mut budget.nodes,
+            &mut budget.backends,
+        ] {
+            *losses = parity.min(*losses);
+        }
+    }
     Assessment {
-        budget: placement::budget(now),
-        spare: small(readable) - small(record.geometry.data()),
+        budget,
+        spare,
         below_policy: !placement::holds(policy, now),
         unreadable: readable < record.geometry.data(),
         to_rebuild: small(count(ShardHealth::needs_rebuild)).unsigned_abs(),
         bad: small(count(|h| h == ShardHealth::Bad)).unsigned_abs(),
         misplaced: !placement::holds(policy, later),
-        to_reencode,
+        to_reencode: has_outdated_geometry(record, policy),
     }
 }

@@ -9,6 +9,7 @@ use super::deletions::QueueCursor;
 use super::exposure::{Exposure, NamedLoss};
 use super::facts::RecordName;
 use super::limit_shortage::LimitShortage;
+use super::names::NameMargins;
 use super::safe_state::FoundStates;
 use super::waiting::BlockReason;
 use crate::placement::SiteMap;
@@ -238,6 +239,7 @@ pub struct Index {
     /// The scan over all records, if one is in progress.
     round: Option<Round>,
     pub(super) exposure: Exposure,
+    pub(super) margins: NameMargins,
     /// The records below their policy that only retained states have.
     pub(super) held_below_policy: BTreeMap<VolumeId, RecordSet>,
     pub(super) found_states: BTreeMap<VolumeId, FoundStates>,
@@ -309,6 +311,7 @@ impl Index {
                 self.exposure
                     .records(|loss| affects_all || *loss == NamedLoss::Present),
             );
+            self.changed.extend(self.margins.crowded.clone());
             self.rescan(state, &changes.backends)?;
             self.retry_blocked();
         }
@@ -416,6 +419,7 @@ impl Index {
             self.held_below_policy.remove(&volume);
             self.health.remove(&volume);
             self.exposure.remove_volume(volume);
+            self.margins.remove_volume(volume);
             self.found_states.remove(&volume);
         }
         Ok(())
@@ -494,6 +498,7 @@ impl Index {
         let one = assess(record, policy, &self.sites);
         let name = (record.volume, record.datafile);
         self.set(name, Some(one));
+        self.margins.add(record, policy, &self.sites);
         if one.needs_work() {
             if record.stream == Stream::Meta && state.is_present(record)? {
                 self.journals.insert(name);
@@ -521,6 +526,7 @@ impl Index {
 
     fn set(&mut self, name: RecordName, new: Option<Assessment>) {
         self.exposure.remove(name);
+        self.margins.remove(name);
         if let Some(held) = self.held_below_policy.get_mut(&name.0) {
             held.remove(name);
         }

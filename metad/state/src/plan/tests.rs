@@ -3,6 +3,7 @@
 
 mod absences;
 mod early_deletions;
+mod names;
 mod needed_copies;
 mod offers;
 mod rebalancing;

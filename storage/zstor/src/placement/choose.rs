@@ -26,9 +26,8 @@ pub fn choose(
         tree.keep(index);
     }
     let left = keep.iter().filter(|backend| backend.is_none()).count();
-    let (locations, nodes) = asked(policy);
     let rules = tree
-        .strictest(locations, nodes, left)
+        .adopt_rules(policy, geometry, left)
         .ok_or_else(|| unplaceable(geometry, shard_bytes, candidates, &tree, &keep))?;
     let thresholds = tree.thresholds(&rules);
     let mut backends = Vec::with_capacity(keep.len());

@@ -1,6 +1,6 @@
 //! Chooses the shards to move so that a stripe returns to its policy.
 
-use super::choose::{asked, keep_or_none, missing, not_a_candidate, tree_with, unplaceable};
+use super::choose::{keep_or_none, missing, not_a_candidate, tree_with, unplaceable};
 use super::tree::{Rules, Thresholds, Tree};
 use super::{Candidate, Unplaceable};
 use crate::id::BackendId;
@@ -30,7 +30,7 @@ pub fn moves(
     candidates: &[Candidate],
 ) -> Result<Moves, Unplaceable> {
     let current = keep_or_none(geometry, current)?;
-    let tree = tree_with(geometry, shard_bytes, candidates, &current);
+    let mut tree = tree_with(geometry, shard_bytes, candidates, &current);
     let places: Vec<Option<usize>> = current
         .iter()
         .map(|backend| {
@@ -39,9 +39,8 @@ pub fn moves(
                 .transpose()
         })
         .collect::<Result<_, _>>()?;
-    let (locations, nodes) = asked(policy);
     let rules = tree
-        .strictest(locations, nodes, geometry.total())
+        .adopt_rules(policy, geometry, geometry.total())
         .ok_or_else(|| unplaceable(geometry, shard_bytes, candidates, &tree, &current))?;
     let kept = most_kept(&tree, &rules, &places);
     Ok(Moves {

@@ -8,8 +8,10 @@
 //! backends, and no series of moves leads back to an earlier placement. The reported free space can forbid a move but
 //! never causes one, because it also depends on other files and backends on the same disk.
 
-use crate::placement::{self, SiteMap};
+use crate::placement;
 use crate::plan::free_space::SHORT_BELOW_PERCENT;
+use crate::plan::index::Index;
+use crate::plan::names::margin_of;
 use crate::plan::rebuild::ROOM_BYTES;
 use qsfs_zstor::id::{AgentId, BackendId};
 use qsfs_zstor::record::EncodingRecord;
@@ -86,13 +88,14 @@ impl BackendSpace {
 }
 
 /// Whether the record survives as many lost locations, nodes and backends after the move as before. Then it also
-/// still meets its policy.
+/// still meets its policy. A journal must keep its margin too.
 pub(super) fn keeps_tolerance(
     record: &EncodingRecord,
     shard: u32,
     to: BackendId,
-    sites: &SiteMap,
+    index: &Index,
 ) -> bool {
+    let sites = index.sites();
     let from = record.shards[shard as usize].backend;
     let shards_on = |id| record.shards.iter().filter(|s| s.backend == id).count();
     if shards_on(to) >= shards_on(from) {
@@ -102,7 +105,13 @@ pub(super) fn keeps_tolerance(
     moved.shards[shard as usize].backend = to;
     let before = placement::survival(record, sites, |_| true);
     let after = placement::survival(&moved, sites, |_| true);
+    let margin = |record: &EncodingRecord| {
+        index
+            .volume(record.volume)
+            .map(|volume| margin_of(record, &volume.policy, sites))
+    };
     placement::survives_one_backend(&moved)
+        && margin(&moved) >= margin(record)
         && before.zip(after).is_some_and(|(before, after)| {
             after.locations >= before.locations
                 && after.nodes >= before.nodes
