@@ -1,13 +1,13 @@
 //! Fetches pieces without verifying them, for the chunks that a damaged row still has.
 
-use crate::ShardClients;
+use crate::{ShardClients, ShardsError};
 use bytes::Bytes;
 use futures::future::join_all;
 use qsfs_zdb::client::ClientError;
-use qsfs_zstor::codec::PieceRef;
+use qsfs_zstor::codec::{PieceRef, ReadPlan, Stripe};
 use qsfs_zstor::id::BackendId;
 use qsfs_zstor::internal::StripeRemains;
-use qsfs_zstor::piece::PieceKey;
+use qsfs_zstor::piece::{PIECE_HEADER_BYTES, PieceKey};
 use qsfs_zstor::record::EncodingRecord;
 use std::ops::Range;
 
@@ -34,6 +34,29 @@ impl ShardClients {
                 remains.supply(piece, value);
             }
         }
+    }
+
+    /// Reads a range of an object from its pieces as they are. Any byte may be wrong, so the result is only of use to a
+    /// reader with the key, and must never become a shard.
+    #[doc(hidden)]
+    pub async fn read_damaged_ciphertext(
+        &self,
+        record: &EncodingRecord,
+        range: Range<u64>,
+    ) -> Result<Bytes, ShardsError> {
+        let stripe = Stripe::of(record)?;
+        let mut plan = ReadPlan::new(stripe.layout(), range);
+        while let Some(piece) = plan.needed()?.pop() {
+            let key = stripe.piece_key(u32::try_from(piece.shard).unwrap_or(u32::MAX), piece.piece);
+            let value = self
+                .unverified(record.shards[piece.shard].backend, key)
+                .await;
+            match value.filter(|value| value.len() > PIECE_HEADER_BYTES) {
+                Some(value) => plan.supply(piece, value.slice(PIECE_HEADER_BYTES..)),
+                None => plan.fail(piece),
+            }
+        }
+        Ok(plan.assemble().into())
     }
 
     /// Reads the value of a piece even if it is damaged.

@@ -41,9 +41,9 @@ impl Copier {
         self.left_out = lost;
         let parts = self
             .left_out
-            .iter()
-            .filter(|(object, offset)| **offset > 0 && !self.holdings.has_file(object))
-            .map(|(object, _)| object.twin())
+            .keys()
+            .filter(|object| !self.holdings.has_file(object))
+            .map(|object| object.twin())
             .filter(|part| !self.holdings.has(part))
             .collect();
         self.copy_available(parts).await

@@ -10,7 +10,7 @@ use qsfs_proto::api::{Backend, Intent, MetadError, Verdict};
 use qsfs_proto::client::MetadClient;
 use qsfs_proto::identity::LiveIdentity;
 use qsfs_shards::{ShardClients, ShardsError};
-use qsfs_zstor::codec::Layout;
+use qsfs_zstor::codec::{Layout, ObjectHeader};
 use qsfs_zstor::id::{BackendId, ShardHash, VolumeId};
 use qsfs_zstor::record::{EncodingRecord, ShardState};
 use std::collections::{BTreeMap, BTreeSet};
@@ -143,7 +143,8 @@ fn unreadable(record: &EncodingRecord, reason: &impl ToString) -> MirrorError {
 
 /// Returns the file of a datafile: its object, and the hash of that. The shards in `avoided` are not used.
 ///
-/// A partial object has zeros in place of lost pieces, which no reader accepts as a chunk. It needs its header.
+/// A partial object has damaged pieces as they are, and zeros in place of missing ones. A reader accepts only the
+/// chunks that authenticate. Without its header, the object is of no use.
 pub(super) fn contents<'a>(
     reader: &'a CiphertextReader,
     object: MirroredDatafile,
@@ -168,8 +169,15 @@ pub(super) fn contents<'a>(
             }
         };
         let read = match read {
-            Err(MirrorError::Lost { .. }) if object.is_partial() && start > 0 => {
-                Ok(vec![0; bytes].into())
+            Err(lost @ MirrorError::Lost { .. }) if object.is_partial() => {
+                let left = reader
+                    .clients
+                    .read_damaged_ciphertext(record, start..start + bytes as u64)
+                    .await;
+                let left = left.unwrap_or_else(|_| vec![0; bytes].into());
+                let has_header =
+                    start > 0 || ObjectHeader::names(&object.ids(record.volume), &left);
+                has_header.then_some(left).ok_or(lost)
             }
             other => other,
         };
