@@ -56,6 +56,14 @@ impl FromStr for DiskState {
     }
 }
 
+/// A state that a mirror or the label lists.
+pub(crate) struct KnownState {
+    pub(crate) number: u64,
+    pub(crate) time_ms: u64,
+    /// Whether its mirror lacks some of its objects, if that is known.
+    pub(crate) is_incomplete: Option<bool>,
+}
+
 /// Gives the error its exit code.
 pub(crate) fn failure(error: DiskError) -> anyhow::Error {
     CommandError::new(error.kind(), error.to_string()).into()
@@ -275,20 +283,17 @@ impl OpenDisks {
         }
     }
 
-    /// Returns the number and the time of each state that is known, the oldest first.
-    pub(crate) async fn listed_states(&self) -> anyhow::Result<Vec<(u64, u64)>> {
+    /// Returns the states that are known, the oldest first.
+    pub(crate) async fn listed_states(&self) -> anyhow::Result<Vec<KnownState>> {
         if let Some(mirror) = self.mirrors.first() {
-            let states = mirror.states().await.map_err(failure)?;
-            return Ok(states
-                .iter()
-                .map(|state| (state.number, state.time_ms))
-                .collect());
+            return mirror::known_states(mirror).await;
         }
-        let states = self.retained_states().await?;
-        Ok(states
-            .iter()
-            .map(|state| (state.number, state.time_ms))
-            .collect())
+        let known = |state: &RetainedState| KnownState {
+            number: state.number,
+            time_ms: state.time_ms,
+            is_incomplete: None,
+        };
+        Ok(self.retained_states().await?.iter().map(known).collect())
     }
 
     /// Returns the state of a mirror that was opened last.

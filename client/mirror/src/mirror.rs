@@ -7,16 +7,19 @@ use crate::format::state::{DatafileList, MirrorState, StateCopy, StateFile, Text
 use crate::format::{LISTS_DIR, OBJECTS_DIR, STATES_DIR};
 use crate::target::{Contents, MirrorPlace, Target};
 use bytes::Bytes;
+use futures::future::{FutureExt, join_all};
 use futures::stream::{self, StreamExt, TryStreamExt};
 use qsfs_link::{Limit, Throttle};
 use qsfs_zstor::codec::ObjectHeader;
 use qsfs_zstor::id::VolumeId;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
 
 /// Wrong bytes are fetched this often, because a server may have damaged them only on their way.
 const READ_ATTEMPTS: usize = 3;
+/// The number of states, and of lists, that are read at the same time.
+const TEXTS_AHEAD: usize = 8;
 /// An object is verified in ranges of this size.
 const VERIFY_BYTES: u64 = 16 << 20;
 
@@ -154,6 +157,55 @@ impl Mirror {
     ) -> Result<Vec<MirroredDatafile>, MirrorError> {
         let text = self.read_text(hash.list_path(), hash).await?;
         parse_list(&text).ok_or_else(|| MirrorError::NewerFormat(hash.list_path()))
+    }
+
+    /// Returns the states that are lost, or that name an object which is not in `stored`, the result of
+    /// [`Self::objects`]. Reads each state and each list once, and no object.
+    pub async fn incomplete_states(
+        &self,
+        states: &[StateFile],
+        stored: &[MirroredDatafile],
+    ) -> Result<BTreeSet<StateFile>, MirrorError> {
+        let lacks_any = |objects: &[MirroredDatafile]| {
+            objects.iter().any(|object| {
+                object
+                    .copies()
+                    .all(|copy| stored.binary_search(&copy).is_err())
+            })
+        };
+        let read_state =
+            |file: StateFile| async move { (file, self.read_state(file).await) }.boxed();
+        let read_list =
+            |hash: TextHash| async move { (hash, self.read_list_named(hash).await) }.boxed();
+        // States are read in groups, because a request that is not polled while lists are read would time out.
+        let groups = stream::iter(states.to_vec())
+            .map(read_state)
+            .chunks(TEXTS_AHEAD);
+        let mut states = groups.then(join_all).flat_map(stream::iter).boxed();
+        let mut has_gap = BTreeMap::new();
+        let mut incomplete = BTreeSet::new();
+        while let Some((file, state)) = states.next().await {
+            if state.as_ref().is_err_and(MirrorError::is_loss) {
+                incomplete.insert(file);
+                continue;
+            }
+            let state = state?;
+            let mut unread: Vec<_> = state.lists.iter().map(|list| list.hash).collect();
+            unread.retain(|hash| !has_gap.contains_key(hash));
+            let mut lists = stream::iter(unread)
+                .map(read_list)
+                .buffered(TEXTS_AHEAD)
+                .boxed();
+            while let Some((hash, list)) = lists.next().await {
+                // A reader can do without a list.
+                let is_lost = list.as_ref().is_err_and(MirrorError::is_loss);
+                has_gap.insert(hash, !is_lost && lacks_any(&list?));
+            }
+            if lacks_any(&state.journals) || state.lists.iter().any(|list| has_gap[&list.hash]) {
+                incomplete.insert(file);
+            }
+        }
+        Ok(incomplete)
     }
 
     /// Reads a range of an object, and passes it to `open`, which authenticates it. If that returns `None`, the range

@@ -1,8 +1,9 @@
 //! Chooses and opens a state of the given mirrors, for `qsfs extract` and `qsfs mount --from`.
 
-use super::{DiskState, failure};
+use super::{DiskState, KnownState, failure};
 use crate::exit::CommandError;
 use crate::mirror::{self, place_of};
+use crate::output::notice;
 use qsfs_admin::history::StateName;
 use qsfs_link::Limit;
 use qsfs_mirror::internal::{Mirror, MirrorAddress, MirrorPlace, StateFile};
@@ -87,6 +88,23 @@ pub(super) async fn open_state(
         .map(failure)
         .or(refusal)
         .unwrap_or_else(|| failure(DiskError::EmptyMirror)))
+}
+
+/// Lists the states of a mirror, the oldest first.
+pub(super) async fn known_states(mirror: &VolumeMirror) -> anyhow::Result<Vec<KnownState>> {
+    let states = mirror.states().await.map_err(failure)?;
+    let incomplete = Box::pin(mirror.incomplete_states(&states)).await;
+    if let Err(error) = &incomplete {
+        notice(&format!(
+            "it is unknown which states are incomplete: {error}"
+        ));
+    }
+    let known = |state: &StateFile| KnownState {
+        number: state.number,
+        time_ms: state.time_ms,
+        is_incomplete: incomplete.as_ref().ok().map(|all| all.contains(state)),
+    };
+    Ok(states.iter().map(known).collect())
 }
 
 /// Returns the name by which a state of a mirror is found together with disks.

@@ -22,6 +22,9 @@ struct ListedItem {
     time_ms: u64,
     /// `None` for all but regular files.
     bytes: Option<u64>,
+    /// `None` for all but the states of a mirror.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    is_incomplete: Option<bool>,
 }
 
 fn time_ms(time: Time) -> u64 {
@@ -38,6 +41,7 @@ fn item_of(path: &Path, file: &Attributes) -> ListedItem {
         name: escaped(path) + slash,
         time_ms: time_ms(file.mtime),
         bytes: (file.kind() == libc::S_IFREG).then_some(file.size),
+        is_incomplete: None,
     }
 }
 
@@ -45,8 +49,15 @@ fn print_items(heading: &str, items: &[ListedItem]) -> anyhow::Result<()> {
     let has_sizes = items.iter().any(|item| item.bytes.is_some());
     let mut table = TextTable::new(&[heading, "TIME", if has_sizes { "SIZE" } else { "" }]);
     for item in items {
-        let size = item.bytes.map(units::bytes).unwrap_or_default();
-        table.row(vec![item.name.clone(), format_rfc3339(item.time_ms), size]);
+        let detail = match item.is_incomplete {
+            Some(true) => "incomplete".to_owned(),
+            _ => item.bytes.map(units::bytes).unwrap_or_default(),
+        };
+        table.row(vec![
+            item.name.clone(),
+            format_rfc3339(item.time_ms),
+            detail,
+        ]);
     }
     match items.is_empty() {
         true => Ok(()),
@@ -78,18 +89,14 @@ pub(super) async fn run(arguments: &ExtractArguments, given: GivenDisks) -> anyh
             name: escaped(&dir.join(OsStr::from_bytes(&snapshot.name))),
             time_ms: time_ms(snapshot.created),
             bytes: None,
+            is_incomplete: None,
         }));
-        states.extend(
-            disks
-                .listed_states()
-                .await?
-                .iter()
-                .map(|(number, time_ms)| ListedItem {
-                    name: number.to_string(),
-                    time_ms: *time_ms,
-                    bytes: None,
-                }),
-        );
+        states.extend(disks.listed_states().await?.iter().map(|state| ListedItem {
+            name: state.number.to_string(),
+            time_ms: state.time_ms,
+            bytes: None,
+            is_incomplete: state.is_incomplete,
+        }));
     }
     if arguments.json {
         let mut shown = state_json(&disks, &volume);

@@ -1,4 +1,5 @@
-//! Replays the journals that follow a lost journal, a *gap*, as far as their operations can be trusted.
+//! Replays the operations that follow a *gap*, as far as they can be trusted. A gap is a lost journal, or a lost entry
+//! of the tail.
 //!
 //! Nobody knows what the gap did to the files that are older than it. So the operations are rewritten:
 //!
@@ -116,6 +117,8 @@ pub(super) struct GapReplay<'a> {
     gaps: PassedGaps,
     /// Gets the older files that were written anew.
     rewritten: &'a mut dyn FnMut(Ino),
+    /// The last operation before the first gap.
+    exact: u64,
     /// The sequence number and the time of the last operation that was read.
     last: Option<(u64, Time)>,
     lost_and_found: Option<Ino>,
@@ -140,6 +143,7 @@ impl<'a> GapReplay<'a> {
                 journals: Vec::new(),
             },
             rewritten,
+            exact: namespace.applied_sequence(),
             last: None,
             lost_and_found: None,
             added_inodes: 0,
@@ -148,10 +152,10 @@ impl<'a> GapReplay<'a> {
     }
 
     /// Replays these journals, which are in the order of their operations.
-    pub(super) fn run(
-        mut self,
+    pub(super) fn add_journals(
+        &mut self,
         journals: &[(MetaSpan, MetaDatafile)],
-    ) -> Result<PassedGaps, DiskError> {
+    ) -> Result<(), DiskError> {
         let media: Arc<dyn Media> = Arc::new(DiskMedia);
         for (span, file) in journals {
             self.gaps
@@ -160,18 +164,39 @@ impl<'a> GapReplay<'a> {
             let mut outcome = Ok(());
             visit(&media, file, |frame| {
                 if frame.kind == KIND_RECORD && outcome.is_ok() {
-                    outcome = self.add(&Operation::decode(frame.payload)?);
+                    outcome = self.add(&Operation::decode(frame.payload)?).map(drop);
                 }
                 Ok(())
             })?;
             outcome?;
         }
-        Ok(self.gaps)
+        Ok(())
     }
 
-    fn add(&mut self, operation: &Operation) -> Result<(), DiskError> {
-        if self.has_ended {
-            return Ok(());
+    /// Returns `None` if no operation has followed a gap.
+    pub(super) fn finish(self) -> Option<PassedGaps> {
+        self.last.map(|_| self.gaps)
+    }
+
+    /// Ends the replay. The rest is one more gap, in which any file may have changed.
+    pub(super) const fn lose_rest(&mut self) {
+        self.gaps.count += 1;
+        self.has_ended = true;
+    }
+
+    /// Whether an operation is of another history, because the last one had the same number at another time.
+    pub(super) fn contradicts(&self, operation: &Operation) -> bool {
+        self.last.is_some_and(|(sequence, time)| {
+            sequence == operation.sequence && time != operation.time
+        })
+    }
+
+    /// Returns false if the replay has ended, or is past this operation.
+    pub(super) fn add(&mut self, operation: &Operation) -> Result<bool, DiskError> {
+        if self.has_ended
+            || operation.sequence <= self.last.map_or(self.exact, |(sequence, _)| sequence)
+        {
+            return Ok(false);
         }
         let before = self.last.replace((operation.sequence, operation.time));
         if before.is_none_or(|(sequence, _)| sequence.checked_add(1) != Some(operation.sequence)) {
@@ -179,7 +204,8 @@ impl<'a> GapReplay<'a> {
         }
         operation
             .actions()
-            .try_for_each(|action| self.rewrite(action.clone()))
+            .try_for_each(|action| self.rewrite(action.clone()))?;
+        Ok(true)
     }
 
     fn rewrite(&mut self, mut action: Action) -> Result<(), DiskError> {
@@ -259,9 +285,7 @@ impl<'a> GapReplay<'a> {
                 }
             }
             Action::BeginRestore { .. } | Action::ContinueRestore | Action::RestartRestore => {
-                // The rest is one more gap, in which any file may have changed.
-                self.gaps.count += 1;
-                self.has_ended = true;
+                self.lose_rest();
                 return Ok(());
             }
             Action::Rmdir { .. }

@@ -4,20 +4,23 @@
 //! p | disk | stripe | 0-db datafile  ->  the entries of that stripe in that datafile
 //! s | stripe                         ->  the header of one of its pieces
 //! m | stripe                         ->  the same, for journals and checkpoints only
+//! u | stripe                         ->  if a datafile has only damaged headers of it: a rebuilt one, or nothing
 //! ```
 //!
 //! A stripe is its volume, datafile and salt. The entries come from the snapshots of the 0-db, so building the index
 //! reads no payload, and only one header of each stripe.
+
+mod lost_header;
 
 use super::{BackendFiles, DiskError};
 use crate::scratch_table::{ScratchError, ScratchTable};
 use parking_lot::Mutex;
 use qsfs_disk::datafile::DatafileError;
 use qsfs_tail::internal::StoredTailFile;
-use qsfs_zdb::internal::ReadOnlyNamespace;
+use qsfs_zdb::internal::{ReadOnlyNamespace, read_around_bad_sectors};
 use qsfs_zstor::codec::Stripe;
 use qsfs_zstor::id::{DatafileId, Salt, Stream, VolumeId};
-use qsfs_zstor::piece::{PIECE_HEADER_BYTES, PieceHeader, PieceKey};
+use qsfs_zstor::piece::{PIECE_BYTES_MAX, PIECE_HEADER_BYTES, PieceHeader, PieceKey};
 use serde::{Deserialize, Serialize};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -33,6 +36,7 @@ use std::time::SystemTime;
 const ENTRIES: u8 = b'p';
 const STRIPE: u8 = b's';
 const META_STRIPE: u8 = b'm';
+const UNDESCRIBED: u8 = b'u';
 /// The number of stripes whose places stay in memory.
 const CACHED_STRIPES: usize = 16;
 /// An agent appends only to its newest datafiles, so an update looks for growth in only so many.
@@ -330,7 +334,70 @@ impl PieceIndex {
                 return self.table.insert(&key, &raw);
             }
         }
-        Ok(())
+        self.add_undescribed(file, stripe, entries)
+    }
+
+    /// Notes that these entries have no intact header. The row counts only if no other datafile has one either.
+    fn add_undescribed(
+        &self,
+        file: &File,
+        stripe: StripeKey,
+        entries: &[IndexedEntry],
+    ) -> Result<(), ScratchError> {
+        let key = stripe.after(&[UNDESCRIBED]);
+        let is_rebuilt = |raw: Vec<u8>| !raw.is_empty();
+        if entries.iter().all(|entry| entry.is_deleted)
+            || self.table.get(&key)?.is_some_and(is_rebuilt)
+        {
+            return Ok(());
+        }
+        let rebuild = |entry: &IndexedEntry| {
+            let offset = entry.offset + PIECE_HEADER_BYTES as u64;
+            let bytes = (entry.bytes as usize).checked_sub(PIECE_HEADER_BYTES)?;
+            let payload =
+                read_around_bad_sectors(offset, bytes.min(PIECE_BYTES_MAX), |at, block| {
+                    file.read_exact_at(block, offset + at as u64).is_ok()
+                });
+            lost_header::rebuild(stripe.piece((entry.shard, entry.piece)), &payload)
+        };
+        let raw = entries
+            .iter()
+            .filter(|entry| entry.piece == 0)
+            .find_map(rebuild);
+        self.table.insert(&key, &raw.unwrap_or_default())
+    }
+
+    /// Returns the stripes with this prefix of which no piece has an intact header. Each comes as its datafile, and
+    /// with its description if that could be rebuilt.
+    fn undescribed(
+        &self,
+        prefix: &[u8],
+    ) -> Result<Vec<(DatafileId, Option<Stripe>)>, ScratchError> {
+        let mut found = Vec::new();
+        let prefix = [&[UNDESCRIBED], prefix].concat();
+        for row in self.table.with_prefix::<Vec<u8>>(&prefix) {
+            let (key, raw) = row?;
+            if let Some(stripe) = StripeKey::decode(&key[1..])
+                && self
+                    .table
+                    .get::<Vec<u8>>(&stripe.after(&[STRIPE]))?
+                    .is_none()
+                && !self.places(stripe)?.is_empty()
+            {
+                let header = PieceHeader::decode(&raw).ok();
+                found.push((stripe.datafile, header.map(|header| *header.stripe())));
+            }
+        }
+        Ok(found)
+    }
+
+    /// Returns the datafiles that are so damaged that nothing tells whether they are journals.
+    pub(super) fn unidentified(&self, volume: VolumeId) -> Result<Vec<DatafileId>, ScratchError> {
+        let mut ids = Vec::new();
+        for (id, _) in self.undescribed(volume.as_bytes())? {
+            ids.extend(self.stripes_of(volume, id)?.is_empty().then_some(id));
+        }
+        Ok(ids)
     }
 
     /// Returns the copies of all pieces of a stripe that are not deleted.
@@ -375,7 +442,9 @@ impl PieceIndex {
 
     /// Returns the stripes of all journals and checkpoints of a volume.
     pub(super) fn meta_stripes(&self, volume: VolumeId) -> Result<Vec<Stripe>, ScratchError> {
-        self.stripes_at(&[&[META_STRIPE], &volume.as_bytes()[..]].concat())
+        let mut stripes = self.stripes_at(META_STRIPE, volume.as_bytes())?;
+        stripes.retain(|stripe| stripe.ids().stream == Stream::Meta);
+        Ok(stripes)
     }
 
     /// Returns the stripes of a datafile. There are several if it was pushed or encoded more than once.
@@ -385,18 +454,24 @@ impl PieceIndex {
         datafile: DatafileId,
     ) -> Result<Vec<Stripe>, ScratchError> {
         let id = datafile.0.to_be_bytes();
-        self.stripes_at(&[&[STRIPE], &volume.as_bytes()[..], &id].concat())
+        self.stripes_at(STRIPE, &[&volume.as_bytes()[..], &id].concat())
     }
 
-    fn stripes_at(&self, prefix: &[u8]) -> Result<Vec<Stripe>, ScratchError> {
+    fn stripes_at(&self, kind: u8, prefix: &[u8]) -> Result<Vec<Stripe>, ScratchError> {
         let mut stripes = Vec::new();
-        for row in self.table.with_prefix::<Vec<u8>>(prefix) {
+        let rows = [&[kind], prefix].concat();
+        for row in self.table.with_prefix::<Vec<u8>>(&rows) {
             if let Ok(header) = PieceHeader::decode(&row?.1)
                 && !self.places(StripeKey::of(header.key()))?.is_empty()
             {
                 stripes.push(*header.stripe());
             }
         }
+        stripes.extend(
+            self.undescribed(prefix)?
+                .into_iter()
+                .filter_map(|(_, rebuilt)| rebuilt),
+        );
         Ok(stripes)
     }
 

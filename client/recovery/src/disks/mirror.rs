@@ -23,7 +23,7 @@ use qsfs_zstor::id::{DatafileId, Epoch, Salt, Stream};
 use qsfs_zstor::key::VolumeKey;
 use set::MirrorSet;
 use std::cmp::Reverse;
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::io::Write as _;
 use std::ops::Range;
 use std::path::PathBuf;
@@ -33,6 +33,8 @@ use tokio::sync::OnceCell;
 
 /// The first request for an object takes this many bytes, which is the header of a datafile of 64 MiB.
 const FIRST_BYTES: u64 = 4_224;
+/// The size of a header without any chunk.
+const HEADER_BYTES_MIN: u64 = 120;
 /// A journal is downloaded in ranges of this much plaintext.
 const JOURNAL_RANGE_BYTES: u64 = 8 << 20;
 const JOURNALS_AHEAD: usize = 8;
@@ -113,11 +115,16 @@ impl OpenObject {
             None
         };
         let mut bytes = FIRST_BYTES.min(name.bytes());
+        let mut is_first = true;
         loop {
-            match mirror.read_object(name, 0..bytes, &decode).await? {
-                HeaderRead::Open(object) => return Ok(*object),
-                HeaderRead::Longer(wanted) => bytes = wanted,
-            }
+            bytes = match mirror.read_object(name, 0..bytes, &decode).await {
+                Ok(HeaderRead::Open(object)) => return Ok(*object),
+                Ok(HeaderRead::Longer(wanted)) => wanted,
+                // An unreadable sector may lie behind the header.
+                Err(MirrorError::Damaged(_)) if is_first => HEADER_BYTES_MIN.min(bytes),
+                Err(error) => return Err(error),
+            };
+            is_first = false;
         }
     }
 
@@ -344,6 +351,15 @@ impl VolumeMirror {
         Ok(self.reader.mirror.states().await?)
     }
 
+    /// Returns those of these states of which the mirror lacks an object.
+    pub async fn incomplete_states(
+        &self,
+        states: &[StateFile],
+    ) -> Result<BTreeSet<StateFile>, DiskError> {
+        let stored = self.reader.stored().await?;
+        Ok(self.reader.mirror.incomplete_states(states, stored).await?)
+    }
+
     /// Builds the namespace of the last one of these states. If its file is lost, an earlier state is taken, with a
     /// remark. A state that was opened before must have been dropped. Blocks.
     pub async fn open_state(
@@ -379,24 +395,41 @@ impl VolumeMirror {
             .map(fetch)
             .buffered(JOURNALS_AHEAD)
             .boxed();
-        let mut chain = Vec::new();
+        let mut chain: Vec<(MetaSpan, MetaDatafile)> = Vec::new();
+        let mut beyond_gap = Vec::new();
         let mut fault = None;
         while let Some(journal) = fetched.next().await {
+            let next = chain.last().map(|(span, _)| span.last + 1);
             match journal? {
                 // A checkpoint replaces all that precedes it.
                 Ok((span, file)) if span.first.is_none() => {
                     chain = vec![(span, file)];
+                    beyond_gap.clear();
                     fault = None;
                 }
-                Ok(journal) if fault.is_none() => chain.push(journal),
-                Ok(_) => {}
+                // A lost checkpoint leaves no gap if the state still has the journals before it.
+                Ok(journal) if fault.is_none() || journal.0.first == next => {
+                    chain.push(journal);
+                    fault = None;
+                }
+                Ok(journal) => beyond_gap.push(journal),
                 Err(found) => fault = fault.or(Some(found)),
             }
         }
         let head = chain.last().map(|(span, _)| (span.id, span.epoch));
+        if !matches!(fault, Some((UnusableMeta::Incomplete, _))) {
+            beyond_gap.clear();
+        }
         match (head, fault) {
             (None, Some((UnusableMeta::Incomplete, reason))) => {
-                return Err(DiskError::MirrorJournal(reason));
+                // An older state of another mirror has more files than the journals after a lost checkpoint.
+                if beyond_gap.is_empty() || !self.others.0.is_empty() {
+                    return Err(DiskError::MirrorJournal(reason));
+                }
+                remarks.push(StateRemark::MirrorJournalLost(reason));
+            }
+            (_, Some((UnusableMeta::Incomplete, reason))) if !beyond_gap.is_empty() => {
+                remarks.push(StateRemark::MirrorJournalLost(reason));
             }
             (None, Some((reason, _))) => return Err(DiskError::Journal(reason)),
             (_, Some((UnusableMeta::Incomplete, reason))) => {
@@ -405,7 +438,10 @@ impl VolumeMirror {
             (_, Some((reason, _))) => remarks.push(StateRemark::NewerJournals { count: 1, reason }),
             (_, None) => {}
         }
-        let replayed = replay_chain(&self.scratch, chain)?;
+        let mut replayed = replay_chain(&self.scratch, chain)?;
+        if replayed.pass_gaps(&self.scratch, &beyond_gap, None)? {
+            remarks.push(StateRemark::GapsPassed { exact: None });
+        }
         let source = MirrorSource::new(&self.reader, state);
         replayed.finish(
             |_: CountedUses| self.others.behind(Box::new(source)),

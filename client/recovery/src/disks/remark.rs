@@ -15,11 +15,13 @@ pub enum StateRemark {
         /// Why the oldest of them is of no use.
         reason: UnusableMeta,
     },
-    /// The state has the changes of journals that follow a lost journal.
+    /// The state has changes that follow a lost journal, or a lost entry of the tail.
     GapsPassed {
-        /// The last journal before the first lost one, if there is any.
+        /// The last journal before the first lost one, if there is one that `--state` can name.
         exact: Option<DatafileId>,
     },
+    /// A mirror has lost a journal or a checkpoint that others follow, for this reason.
+    MirrorJournalLost(String),
     /// The label or the tail proves that there were newer changes, but the disks have no piece of their journals.
     NewerChangesElsewhere,
     /// An operation of a journal cannot be carried out, so the state ends before it.
@@ -47,6 +49,7 @@ impl StateRemark {
         match self {
             Self::NewerJournals { .. }
             | Self::GapsPassed { .. }
+            | Self::MirrorJournalLost(_)
             | Self::NewerChangesElsewhere
             | Self::ReplayFailed(_)
             | Self::TailDamaged => true,
@@ -73,12 +76,16 @@ impl fmt::Display for StateRemark {
             }
             Self::GapsPassed { exact } => {
                 f.write_str(
-                    "a journal is lost with its changes, but later journals were used. Older files may be outdated, \
-                     later snapshots and unpushed changes are missing, and files without a known place are in \
-                     lost+found",
+                    "a part of the journal is lost, but later changes were used. Older files may be outdated, later \
+                     snapshots are missing, and files without a known place are in lost+found",
                 )?;
                 exact.map_or(Ok(()), |id| write!(f, ". The last exact state is journal-{id}"))
             }
+            Self::MirrorJournalLost(reason) => write!(
+                f,
+                "changes are missing, because {reason}. An earlier state may be complete; `qsfs extract --list` shows \
+                 the states"
+            ),
             Self::NewerChangesElsewhere => {
                 f.write_str("later changes are missing: their journals are on other disks")
             }

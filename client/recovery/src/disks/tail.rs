@@ -3,15 +3,19 @@
 //! The segments of each epoch begin at the head, so the newest epoch is applied first. An older epoch continues it
 //! only if it has the same operations, because the newer writer may have ended before it had sent them all again.
 
+mod segment;
+
 use super::DiskError;
+use super::gaps::GapReplay;
 use super::versions::written_by;
 use bytes::Bytes;
 use qsfs_fs::namespace::{Ino, Namespace, Operation};
 use qsfs_fs::store_api::DataExtent;
-use qsfs_tail::entry::{EntryId, TailItem};
+use qsfs_tail::entry::TailItem;
 use qsfs_tail::internal::StoredTailFile;
 use qsfs_zstor::id::{DatafileId, Epoch, VolumeId};
 use qsfs_zstor::key::VolumeKey;
+use segment::read_segment;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::ops::{ControlFlow, Range};
@@ -22,7 +26,8 @@ use std::path::{Path, PathBuf};
 #[derive(Debug)]
 pub(super) struct TailData {
     dir: PathBuf,
-    ranges: BTreeMap<DatafileId, Range<u64>>,
+    /// The ranges of a datafile ascend, and lost entries separate them.
+    ranges: BTreeMap<DatafileId, Vec<Range<u64>>>,
     /// The files whose contents the tail has changed.
     pub(super) written: BTreeSet<Ino>,
 }
@@ -40,26 +45,24 @@ impl TailData {
         self.dir.join(format!("tail-{datafile}"))
     }
 
-    /// Adds bytes that continue those of their datafile. A writer sends a datafile in order and without holes.
+    /// Adds those of these bytes that are not known yet.
     fn add(&mut self, datafile: DatafileId, offset: u64, bytes: &[u8]) -> Result<(), DiskError> {
         let path = self.path(datafile);
-        let range = self.ranges.entry(datafile).or_insert(offset..offset);
-        let known = range.end.checked_sub(offset);
-        let new = known.and_then(|known| bytes.get(usize::try_from(known).ok()?..));
-        let Some(new) = new.filter(|new| !new.is_empty()) else {
-            return Ok(());
-        };
-        let mut options = File::options();
-        let file = options.create(true).write(true).truncate(false).open(&path);
-        file.and_then(|file| file.write_all_at(new, range.end))
-            .map_err(DiskError::io("write", &path))?;
-        range.end += new.len() as u64;
+        let ranges = self.ranges.entry(datafile).or_default();
+        let at =
+            |position: u64| usize::try_from(position - offset).expect("it lies within the bytes");
+        for new in add_range(ranges, offset..offset.saturating_add(bytes.len() as u64)) {
+            let mut options = File::options();
+            let file = options.create(true).write(true).truncate(false).open(&path);
+            file.and_then(|file| file.write_all_at(&bytes[at(new.start)..at(new.end)], new.start))
+                .map_err(DiskError::io("write", &path))?;
+        }
         Ok(())
     }
 
     pub(super) fn has(&self, datafile: DatafileId, wanted: &Range<u64>) -> bool {
-        let range = self.ranges.get(&datafile);
-        range.is_some_and(|range| range.start <= wanted.start && wanted.end <= range.end)
+        let mut ranges = self.ranges.get(&datafile).into_iter().flatten();
+        ranges.any(|range| range.start <= wanted.start && wanted.end <= range.end)
     }
 
     /// Returns `None` unless the tail had all of these bytes.
@@ -80,6 +83,24 @@ impl TailData {
     }
 }
 
+/// Adds a range to ascending ranges that do not touch, and returns its parts that were not among them.
+fn add_range(ranges: &mut Vec<Range<u64>>, added: Range<u64>) -> Vec<Range<u64>> {
+    let first = ranges.partition_point(|range| range.end < added.start);
+    let end = ranges.partition_point(|range| range.start <= added.end);
+    let mut joined = added.clone();
+    let mut new = Vec::new();
+    let mut from = added.start;
+    for known in ranges.drain(first..end) {
+        new.push(from..known.start);
+        from = known.end;
+        joined = joined.start.min(known.start)..joined.end.max(known.end);
+    }
+    ranges.insert(first, joined);
+    new.push(from..added.end);
+    new.retain(|range| !range.is_empty());
+    new
+}
+
 /// What the tail has added to a state.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct TailOutcome {
@@ -89,13 +110,16 @@ pub(super) struct TailOutcome {
     pub(super) has_gap: bool,
     /// The tail of the newest writer cannot be read to its end.
     pub(super) is_damaged: bool,
+    /// The epoch of the newest writer, unless its tail is of another history, or an older tail has continued it.
+    pub(super) sole_epoch: Option<Epoch>,
 }
 
 /// Why the tail of an epoch is not applied to its end.
 enum TailStop {
     /// It belongs to another history than the namespace.
     Foreign,
-    Gap,
+    /// It goes on with this operation, whose predecessor is missing.
+    Gap(u64),
     Failed(DiskError),
 }
 
@@ -126,9 +150,14 @@ impl TailReplay<'_> {
             let outcome = self.apply_epoch(files, head)?;
             newest.get_or_insert(outcome);
         }
+        let newest = newest.unwrap_or_default();
+        let operations = self.namespace.applied_sequence() - head;
         Ok(TailOutcome {
-            operations: self.namespace.applied_sequence() - head,
-            ..newest.unwrap_or_default()
+            operations,
+            sole_epoch: newest
+                .sole_epoch
+                .filter(|_| newest.operations == operations),
+            ..newest
         })
     }
 
@@ -139,7 +168,11 @@ impl TailReplay<'_> {
     ) -> Result<TailOutcome, DiskError> {
         let known_data = self.data.ranges.clone();
         let applied = self.namespace.applied_sequence();
-        let mut outcome = TailOutcome::default();
+        let mut outcome = TailOutcome {
+            sole_epoch: files.first().map(|file| file.segment.epoch),
+            ..TailOutcome::default()
+        };
+        let mut beyond_gap = 0;
         let (volume, key) = (self.volume, self.key);
         for files in files.chunk_by(|one, other| one.segment == other.segment) {
             let read = read_segment(
@@ -154,11 +187,11 @@ impl TailReplay<'_> {
             match read {
                 // A later segment begins again with what this one lacks, if that was never acknowledged.
                 ControlFlow::Continue(is_whole) => outcome.is_damaged = !is_whole,
-                ControlFlow::Break(TailStop::Gap) => {
-                    outcome.has_gap = true;
-                    break;
+                ControlFlow::Break(TailStop::Gap(sequence)) => {
+                    beyond_gap = sequence.max(beyond_gap)
                 }
                 ControlFlow::Break(TailStop::Foreign) => {
+                    outcome.sole_epoch = None;
                     if applied == self.namespace.applied_sequence() {
                         self.data.ranges = known_data;
                     }
@@ -167,13 +200,15 @@ impl TailReplay<'_> {
                 ControlFlow::Break(TailStop::Failed(error)) => return Err(error),
             }
         }
+        outcome.has_gap = beyond_gap > self.namespace.applied_sequence();
+        outcome.operations = self.namespace.applied_sequence() - applied;
         Ok(outcome)
     }
 
     fn apply(&mut self, item: TailItem, head: u64) -> Result<(), TailStop> {
         let applied = self.namespace.applied_sequence();
         if item.sequence > applied + 1 {
-            return Err(TailStop::Gap);
+            return Err(TailStop::Gap(item.sequence));
         }
         // Contents from before the head are kept too, because the push of their datafile may have been interrupted.
         if let Some((datafile, offset)) = item.place {
@@ -206,41 +241,55 @@ impl TailReplay<'_> {
     }
 }
 
-/// Passes the items of a segment to `visit`, each from the first copy that has it intact. `files` are the files of all
-/// copies, in the order of their first entries. Continues with whether the last entry of any copy was read.
-fn read_segment<B>(
-    files: &[&StoredTailFile],
-    volume: VolumeId,
-    key: &VolumeKey,
-    visit: &mut dyn FnMut(TailItem) -> ControlFlow<B>,
-) -> ControlFlow<B, bool> {
-    let mut next = 0;
-    let mut known_end = 0;
-    for file in files {
-        let Some(reader) = &file.reader else {
-            known_end = known_end.max(file.first + 1);
-            continue;
-        };
-        for (number, frame) in (file.first..).zip(reader.frames(0)) {
-            known_end = known_end.max(number + 1);
-            // Nobody knows how many entries a damaged part had, so the rest of the file has no numbers.
-            let Ok(frame) = frame else { break };
-            if number < next {
-                continue;
+/// The tail of one writer, which goes on after a gap.
+pub(super) struct TailBeyondGap<'a> {
+    pub(super) volume: VolumeId,
+    pub(super) key: &'a VolumeKey,
+    pub(super) files: Vec<&'a StoredTailFile>,
+}
+
+impl TailBeyondGap<'_> {
+    /// Adds the operations that the replay lacks, with their contents. Returns their number.
+    pub(super) fn run(
+        mut self,
+        replay: &mut GapReplay<'_>,
+        data: &mut TailData,
+    ) -> Result<u64, DiskError> {
+        self.files.sort_by_key(|file| (file.segment, file.first));
+        let mut operations = 0;
+        let mut add = |item: TailItem| -> Result<bool, DiskError> {
+            if let Some((datafile, offset)) = item.place {
+                return data.add(datafile, offset, &item.bytes).map(|()| true);
             }
-            let id = EntryId {
-                volume,
-                segment: file.segment,
-                number,
+            let decoded = Operation::decode(&item.bytes).ok();
+            let Some(operation) = decoded.filter(|operation| !replay.contradicts(operation)) else {
+                return Ok(false);
             };
-            let Some(items) = id.open(key, &frame.payload) else {
-                break;
-            };
-            items.into_iter().try_for_each(&mut *visit)?;
-            next = number + 1;
+            operations += u64::from(replay.add(&operation)?);
+            Ok(true)
+        };
+        let mut visit = |item| match add(item) {
+            Ok(true) => ControlFlow::Continue(()),
+            ended => ControlFlow::Break(ended),
+        };
+        let mut is_whole = true;
+        for files in self
+            .files
+            .chunk_by(|one, other| one.segment == other.segment)
+        {
+            match read_segment(files, self.volume, self.key, &mut visit) {
+                ControlFlow::Continue(has_end) => is_whole = has_end,
+                ControlFlow::Break(ended) => {
+                    is_whole = ended?;
+                    break;
+                }
+            }
         }
+        if !is_whole {
+            replay.lose_rest();
+        }
+        Ok(operations)
     }
-    ControlFlow::Continue(next >= known_end)
 }
 
 /// Returns the time of the newest operation in the tail of a volume, if it has one.
@@ -263,4 +312,26 @@ pub(super) fn newest_time(
         });
     }
     newest
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_byte_of_a_datafile_is_added_once() {
+        let all = || (0..6).flat_map(|start| (start..7).map(move |end| start..end));
+        for pair in all().flat_map(|one| all().map(move |other| [one.clone(), other])) {
+            for last in all() {
+                let mut ranges = Vec::new();
+                let mut model = BTreeSet::new();
+                for added in pair.iter().cloned().chain([last]) {
+                    let new: Vec<u64> = added.clone().filter(|at| model.insert(*at)).collect();
+                    assert!(add_range(&mut ranges, added).into_iter().flatten().eq(new));
+                }
+                assert!(ranges.is_sorted_by(|one, next| one.end < next.start));
+                assert!(ranges.into_iter().flatten().eq(model));
+            }
+        }
+    }
 }

@@ -7,7 +7,7 @@ use super::index::PieceIndex;
 use super::mirror::set::MirrorSet;
 use super::remark::StateRemark;
 use super::state::{ChosenChain, JournalSearch, LabelFacts, WantedState};
-use super::tail::{TailData, TailOutcome, TailReplay, newest_time};
+use super::tail::{TailBeyondGap, TailData, TailOutcome, TailReplay, newest_time};
 use super::{BackendFiles, DiskError};
 use crate::fsck::COUNTED_ID_MAX;
 use crate::salvage::chain::MetaSpan;
@@ -152,9 +152,7 @@ impl VolumeDisks {
             remarks = vec![StateRemark::EmptyHistorySkipped];
         }
         let head = chain.spans.last().map(|span| (span.id, span.epoch));
-        if wanted == WantedState::Newest
-            && state.pass_gaps(&self.scratch, &search.files(&search.beyond_gaps(&chain)))?
-        {
+        if wanted == WantedState::Newest && self.pass_gaps(&mut state, &search, &chain)? {
             chain.newer = Some(StateRemark::GapsPassed {
                 exact: head.map(|(id, _)| id),
             });
@@ -170,7 +168,10 @@ impl VolumeDisks {
             let is_behind = label_head.is_some_and(|(id, epoch)| id > head.0 && epoch >= head.1);
             let has_tail = self.tail.iter().any(|file| file.segment.epoch >= head.1);
             state.tail.is_damaged |= !has_tail && !self.are_all_tails_listed;
-            remarks.extend(missing_changes(chain.newer, state.tail, is_behind));
+            let newer = chain
+                .newer
+                .or(self.unidentified_after(head.0, &state.namespace)?);
+            remarks.extend(missing_changes(newer, state.tail, is_behind));
             if label.lacks_disks
                 && state.tail.operations == 0
                 && !remarks.iter().any(StateRemark::is_loss)
@@ -204,6 +205,64 @@ impl VolumeDisks {
             may_fill_in: wanted == WantedState::Newest,
         }));
         Ok(opened)
+    }
+
+    /// Adds what the journals and the tail have after a gap. Returns false if they have nothing.
+    fn pass_gaps(
+        &self,
+        state: &mut ReplayedState,
+        search: &JournalSearch,
+        chain: &ChosenChain,
+    ) -> Result<bool, DiskError> {
+        let journals = search.beyond_gaps(chain);
+        let epoch = state.tail.sole_epoch;
+        // Another writer need not have continued the operations that came from the tail.
+        if state.tail.operations > 0 && journals.iter().any(|span| Some(span.epoch) != epoch) {
+            return Ok(false);
+        }
+        let is_lost = |remark: &StateRemark| {
+            matches!(
+                remark,
+                StateRemark::NewerJournals {
+                    reason: UnusableMeta::Incomplete,
+                    ..
+                }
+            )
+        };
+        let precedes_tail = |last: &MetaSpan| last.id > COUNTED_ID_MAX && Some(last.epoch) <= epoch;
+        let goes_on = state.tail.has_gap
+            && chain.newer.as_ref().is_none_or(is_lost)
+            && journals
+                .last()
+                .or(chain.spans.last())
+                .is_some_and(precedes_tail);
+        let tail = goes_on.then(|| TailBeyondGap {
+            volume: self.volume,
+            key: &self.key,
+            files: self
+                .tail
+                .iter()
+                .filter(|file| Some(file.segment.epoch) == epoch)
+                .collect(),
+        });
+        state.pass_gaps(&self.scratch, &search.files(&journals), tail)
+    }
+
+    /// Looks for a datafile after the head that has lost all its headers. Unless files use it, it may be a journal.
+    fn unidentified_after(
+        &self,
+        head: DatafileId,
+        namespace: &Namespace,
+    ) -> Result<Option<StateRemark>, DiskError> {
+        for id in self.index.unidentified(self.volume)? {
+            if id > head && namespace.live_bytes(id)? == 0 {
+                return Ok(Some(StateRemark::NewerJournals {
+                    count: 1,
+                    reason: UnusableMeta::Incomplete,
+                }));
+            }
+        }
+        Ok(None)
     }
 
     fn why_no_state(&self, chain: ChosenChain) -> DiskError {
@@ -317,19 +376,26 @@ impl ReplayedState {
         }
     }
 
-    /// Adds the changes of journals that follow a lost one. Returns false if there are none, or if the state does not
-    /// end with its chain.
+    /// Adds the changes that follow a gap. Returns false if there are none, or if the replay of the chain has failed.
     pub(super) fn pass_gaps(
         &mut self,
         scratch: &Path,
         journals: &[(MetaSpan, MetaDatafile)],
+        tail: Option<TailBeyondGap<'_>>,
     ) -> Result<bool, DiskError> {
-        if journals.is_empty() || self.failure.is_some() || self.tail.operations > 0 {
+        if (journals.is_empty() && tail.is_none()) || self.failure.is_some() {
             return Ok(false);
         }
-        let mut rewritten = |ino| self.data.written.extend([ino]);
-        self.gaps = Some(GapReplay::new(&self.namespace, scratch, &mut rewritten)?.run(journals)?);
-        Ok(true)
+        let mut written = std::mem::take(&mut self.data.written);
+        let mut rewritten = |ino| written.extend([ino]);
+        let mut replay = GapReplay::new(&self.namespace, scratch, &mut rewritten)?;
+        replay.add_journals(journals)?;
+        if let Some(tail) = tail {
+            self.tail.operations += tail.run(&mut replay, &mut self.data)?;
+        }
+        self.gaps = replay.finish();
+        self.data.written = written;
+        Ok(self.gaps.is_some())
     }
 
     /// Puts a filesystem on top of the namespace and the source that `source_of` makes.

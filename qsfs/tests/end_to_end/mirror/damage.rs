@@ -74,13 +74,14 @@ fn each_journal_checkpoint_and_state_may_be_damaged_or_missing() {
     assert_eq!(run(list), pruned);
 }
 
-/// Returns the place of a byte in the third piece of every shard that has so many pieces.
-fn third_pieces(cluster: &DevCluster) -> Vec<(PathBuf, usize)> {
+/// Returns the place of a byte in the first chunk of every shard of the one large datafile.
+fn first_chunks(cluster: &DevCluster) -> Vec<(PathBuf, usize)> {
     let mut places = Vec::new();
     for (_, dir) in cluster.backend_dirs() {
         for path in files_below(&dir.join("pieces")).unwrap() {
-            for (at, header) in fs::read(&path).unwrap().windows(100).enumerate() {
-                if header.starts_with(b"QSFSPIEC") && header.ends_with(&2_u32.to_le_bytes()) {
+            for (at, header) in fs::read(&path).unwrap().windows(104).enumerate() {
+                // The header goes on with the number 0 and the size 512 KiB.
+                if header.starts_with(b"QSFSPIEC") && header.ends_with(&[0, 0, 0, 0, 0, 0, 8, 0]) {
                     places.push((path.clone(), at + 1_000));
                 }
             }
@@ -89,7 +90,8 @@ fn third_pieces(cluster: &DevCluster) -> Vec<(PathBuf, usize)> {
     places
 }
 
-/// After one bad sector beyond the policy, the mirror got no further state.
+/// After one bad sector beyond the policy, the mirror got no further state. Later, a bad sector in the first piece
+/// kept the whole datafile out of the mirror.
 #[test]
 fn a_lost_datafile_is_left_out_and_added_when_it_is_back() {
     let Some(cluster) =
@@ -108,7 +110,7 @@ fn a_lost_datafile_is_left_out_and_added_when_it_is_back() {
     cluster.sync_in_full();
     run("cp -r mnt second");
     cluster.evict();
-    let places = third_pieces(&cluster);
+    let places = first_chunks(&cluster);
     assert_eq!(places.len(), 3);
 
     // The only good copy is on a disk that is away, which is no loss.
@@ -159,7 +161,17 @@ fn a_lost_datafile_is_left_out_and_added_when_it_is_back() {
     let incomplete = json_of(&part, "extraction")["incomplete_files"]
         .as_u64()
         .unwrap();
-    assert!((1..=4).contains(&incomplete), "{incomplete}");
+    assert_eq!(incomplete, 1);
+    let marks = || {
+        let listed = cluster.run(&format!("extract {from} --list --json")).ok();
+        let listing = json_of(&listed, "listing");
+        [0, 1].map(|at| listing["states"][at]["is_incomplete"].as_bool().unwrap())
+    };
+    assert_eq!(marks(), [false, true]);
+    assert_has(
+        &cluster.run(&format!("extract {from} --list")).stdout,
+        &["  incomplete\n"],
+    );
     run("cmp second/later part/later");
 
     let copier = Background::qsfs(&cluster, "copier", "mirror dev ~/usb --follow --every 1s");
@@ -171,6 +183,7 @@ fn a_lost_datafile_is_left_out_and_added_when_it_is_back() {
         report.head == head && report.lost_objects == 0 && report.problem.is_empty()
     });
     drop(copier);
+    assert_eq!(marks(), [false, false]);
     assert_extracts(&cluster, &format!("{from} --state 3"), "second");
     assert_eq!(mirror(&cluster, "~/usb --keep 0")["states"], 1);
     assert_eq!(run("find usb -name 'partial-*'"), "");

@@ -4,6 +4,7 @@ use super::elsewhere::read_elsewhere;
 use super::parse_name;
 use super::segment_files::header;
 use qsfs_disk::datafile::{Datafile, DatafileError, DatafileReader};
+use qsfs_disk::internal::OpenFiles;
 use qsfs_disk::media::{DiskMedia, Media};
 use qsfs_types::api::SegmentId;
 use qsfs_zstor::id::VolumeId;
@@ -21,6 +22,19 @@ pub struct StoredTailFile {
     /// Reads the entries that the file had when it was opened, even if the agent removes it. `None` if the file cannot
     /// be read.
     pub reader: Option<DatafileReader>,
+}
+
+/// Opens a file without a scan, which ends at an unreadable sector.
+fn open_damaged(
+    media: &Arc<dyn Media>,
+    path: &Path,
+    first: u64,
+) -> Result<DatafileReader, DatafileError> {
+    let id = Datafile::identify(media, path, header(first))?;
+    let files = OpenFiles::new(Arc::clone(media), 1);
+    let reader = DatafileReader::on_demand(&files, path, header(first), id);
+    reader.keep_open()?;
+    Ok(reader)
 }
 
 impl StoredTailFile {
@@ -58,7 +72,8 @@ impl StoredTailFile {
                 let Ok(first) = u64::from_str_radix(&name, 16) else {
                     continue;
                 };
-                let opened = Datafile::inspect(&media, &dir.join(name), header(first), &mut |_| {});
+                let path = dir.join(name);
+                let opened = Datafile::inspect(&media, &path, header(first), &mut |_| {});
                 let reader = match opened {
                     Ok((reader, _)) => Some(reader),
                     Err(DatafileError::NoHeader {
@@ -70,7 +85,7 @@ impl StoredTailFile {
                     {
                         continue;
                     }
-                    Err(_) => None,
+                    Err(_) => open_damaged(&media, &path, first).ok(),
                 };
                 files.push(Self {
                     segment,
