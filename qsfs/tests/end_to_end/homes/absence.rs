@@ -228,7 +228,9 @@ fn a_state_that_is_set_aside_keeps_its_tail() {
     household.wait_for_backends(Par, &["up"]);
     let extract = |household: &Household, options| {
         let (found, printed) = household.extract(&household.freeze(), Ams, &SMALL, options);
-        holds(found.complete.contains(&UNPUSHED), printed)
+        // An extraction also finds the photo in a tail that has arrived before the journal.
+        let has_journal = !printed.contains("a part of the journal is lost");
+        holds(has_journal && found.complete.contains(&UNPUSHED), printed)
     };
     wait_for("the tail at the second home", || extract(&household, ""));
     lose_main_home(&mut household);
