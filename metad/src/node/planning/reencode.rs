@@ -178,9 +178,9 @@ impl Reencoder {
             let page = machine
                 .read(|state| state.records_after(id, after, PAGE))
                 .unwrap_or_default();
-            let outdated = page
-                .iter()
-                .find(|record| has_outdated_geometry(record, &volume.policy));
+            let outdated = page.iter().find(|record| {
+                has_outdated_geometry(record, &volume.policy) && !self.is_unreadable(record)
+            });
             let Some(reached) = outdated.or(page.last()) else {
                 return;
             };
@@ -205,6 +205,19 @@ impl Reencoder {
             attempts = 0;
             pauses.reset();
         }
+    }
+
+    /// Attempts on such a datafile would only delay the others. `DATA_UNREADABLE` reports it.
+    fn is_unreadable(&self, record: &EncodingRecord) -> bool {
+        let assessed = self.memory.with_term(|term| {
+            let policy = term.index.volume(record.volume)?.policy;
+            Some(qsfs_metad_state::plan::assess::assess(
+                record,
+                &policy,
+                term.index.sites(),
+            ))
+        });
+        assessed.flatten().is_some_and(|one| one.unreadable)
     }
 
     fn is_paused(&self) -> bool {
