@@ -16,6 +16,7 @@
 //! [`clients`], [`members`], [`tombstones`], [`sessions`] (so that retries are applied once), [`settings`] (with the
 //! cluster's identity, id counters and log time), [`retention`] (earlier states of volumes), [`audit`].
 
+mod accepted_losses;
 mod access_rules;
 pub mod audit;
 pub(crate) mod authority;
@@ -455,6 +456,11 @@ fn mutate<K: Kv>(
             epoch,
             datafiles,
         } => records::release(state, (*volume, *epoch), datafiles, now_ms),
+        Mutation::AcceptLoss {
+            volume,
+            epoch,
+            datafiles,
+        } => accepted_losses::accept(state, (*volume, *epoch), datafiles),
         Mutation::AbandonStripes {
             volume,
             epoch,

@@ -565,7 +565,9 @@ fn check_mutation_size(mutation: &Mutation) -> Result<(), WireError> {
         Mutation::CommitDatafiles { records, .. } | Mutation::AbandonStripes { records, .. } => {
             check_count("records", records.len())
         }
-        Mutation::ReleaseDatafiles { datafiles, .. } => check_count("datafiles", datafiles.len()),
+        Mutation::ReleaseDatafiles { datafiles, .. } | Mutation::AcceptLoss { datafiles, .. } => {
+            check_count("datafiles", datafiles.len())
+        }
         Mutation::ReportShards { reports } => check_count("reports", reports.len()),
         _ => Ok(()),
     }

@@ -127,6 +127,7 @@ table!(mutations: Mutation;
     Mutation::CommitDatafiles { .. } => VOLUME, Mutation::CommitDatafiles {
         volume: own(), epoch: Epoch(1), records: vec![], head: None,
     };
+    Mutation::AcceptLoss { .. } => VOLUME, Mutation::AcceptLoss { volume: own(), epoch: Epoch(1), datafiles: vec![] };
     Mutation::ReleaseDatafiles { .. } => VOLUME, Mutation::ReleaseDatafiles {
         volume: own(), epoch: Epoch(1), datafiles: vec![DatafileId(1)],
     };

@@ -84,6 +84,7 @@ wire_oneof!(Mutation in mutation;
         ReleaseLease = ReleaseLease { volume, epoch },
         CommitDatafiles = CommitDatafiles { volume, epoch, records, head },
         ReleaseDatafiles = ReleaseDatafiles { volume, epoch, datafiles },
+        AcceptLoss = AcceptLoss { volume, epoch, datafiles },
         SwapShard = SwapShard { volume, datafile, shard, from, to, version },
         ReportShards = ReportShards { reports },
         RegisterAgent = RegisterAgent { location, node },

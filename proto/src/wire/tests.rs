@@ -812,6 +812,7 @@ arb_enum!(Mutation:
     |r| Self::DiscardSetAside { volume: Arb::arb(r) },
     |r| Self::MergeChoices { start_s: Arb::arb(r), term: Arb::arb(r), index: Arb::arb(r), choices: Arb::arb(r) },
     |_| Self::DismissLostChanges,
+    |r| Self::AcceptLoss { volume: Arb::arb(r), epoch: Arb::arb(r), datafiles: Arb::arb(r) },
     |r| Self::SetMainLocation { location: Arb::arb(r) },
     |r| Self::ReportMirror { volume: Arb::arb(r), report: Arb::arb(r), forget: Arb::arb(r) },
     |r| Self::SetStorageLimit { volume: Arb::arb(r), limit_bytes: Arb::arb(r) },

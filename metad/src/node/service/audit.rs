@@ -139,6 +139,16 @@ fn describe<K: Kv>(
                 format!("{what} the stranded state journal-{journal}"),
             )
         }
+        Mutation::AcceptLoss {
+            volume, datafiles, ..
+        } => of_volume(
+            Retention,
+            volume,
+            format!(
+                "accepted the loss of {} retained datafiles",
+                datafiles.len()
+            ),
+        ),
         Mutation::DiscardSetAside { volume } => of_volume(
             Retention,
             volume,

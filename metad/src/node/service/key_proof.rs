@@ -42,6 +42,7 @@ fn lease_use<'a>(
         Mutation::RenewLease { volume, epoch, .. }
         | Mutation::ReleaseLease { volume, epoch }
         | Mutation::CommitDatafiles { volume, epoch, .. }
+        | Mutation::AcceptLoss { volume, epoch, .. }
         | Mutation::ReleaseDatafiles { volume, epoch, .. }
         | Mutation::AbandonStripes { volume, epoch, .. }
         | Mutation::RotateKey { volume, epoch, .. }

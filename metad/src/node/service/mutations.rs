@@ -117,6 +117,7 @@ fn describe(mutation: &Mutation) -> (&'static str, Ids<'_>) {
             };
             ("release_datafiles", ids)
         }
+        Mutation::AcceptLoss { volume, epoch, .. } => ("accept_loss", of_writer(volume, epoch)),
         Mutation::AbandonStripes { volume, epoch, .. } => {
             ("abandon_stripes", of_writer(volume, epoch))
         }

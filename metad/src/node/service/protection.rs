@@ -102,6 +102,7 @@ fn danger<K: Kv>(state: &State<K>, mutation: &Mutation) -> Result<Option<&'stati
         | Mutation::RenewLease { .. }
         | Mutation::ReleaseLease { .. }
         | Mutation::CommitDatafiles { .. }
+        | Mutation::AcceptLoss { .. }
         | Mutation::ReleaseDatafiles { .. }
         | Mutation::AbandonStripes { .. }
         | Mutation::ReplaceRecord { .. }

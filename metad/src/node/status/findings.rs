@@ -248,8 +248,15 @@ fn check_datafiles(volume: &VolumeInputs, damaged: u64, found: &mut Vec<Finding>
                 "{damaged} of them are damaged, and the others only need backends that are away"
             ),
         };
+        let next = match damaged {
+            0 => String::new(),
+            _ => format!(
+                ". `qsfs fsck {name} --repair --from SOURCE` heals them from a mirror or an old disk. Without one, \
+                 `qsfs fsck {name} --accept-loss` saves what is left"
+            ),
+        };
         let text = format!(
-            "{} have too few available shards: {cause}. `qsfs fsck {name}` names the affected files{way_out}",
+            "{} have too few available shards: {cause}. `qsfs fsck {name}` names the affected files{next}{way_out}",
             some_datafiles(status.unreadable)
         );
         found.push(Finding::new(

@@ -497,6 +497,10 @@ impl Index {
     ) -> Result<(), KvError> {
         let one = assess(record, policy, &self.sites);
         let name = (record.volume, record.datafile);
+        if one.unreadable && state.is_loss_accepted(record, &self.sites)? {
+            self.set(name, None);
+            return Ok(());
+        }
         self.set(name, Some(one));
         self.margins.add(record, policy, &self.sites);
         if one.needs_work() {

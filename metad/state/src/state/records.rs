@@ -3,7 +3,7 @@
 //! Invariants:
 //! - records change only here, and every change raises the version;
 //! - a shard has a row in the index by backend exactly as long as a record places it there;
-//! - the sums of backends and volumes agree with the records.
+//! - the sums of backends and volumes agree with the records, without the lost shards of accepted losses.
 //!
 //! A released record that a retained state needs stays here, so that it is scrubbed and repaired like all others.
 //! [`retention`] knows which records belong to the present, and which to earlier states.
@@ -384,6 +384,7 @@ fn exchange<K: Kv>(
     };
     check_record(state, &new, volume)?;
     new.version = current + 1;
+    state.forget_accepted_loss(&old)?;
     state.replace(&old, &new)?;
     let due_ms = now_ms.saturating_add(state.settings()?.tombstone_grace_ms);
     delete_shards(state, &old, due_ms)?;
@@ -439,6 +440,7 @@ pub(super) fn swap<K: Kv>(
             "deletion of the old shard on backend {to} is under way"
         ));
     }
+    state.forget_accepted_loss(&old)?;
     state.replace(&old, &new)?;
     if from != to {
         let due_ms = now_ms.saturating_add(state.settings()?.tombstone_grace_ms);
@@ -555,6 +557,7 @@ impl<K: Kv> State<K> {
         totals.datafiles -= 1;
         totals.bytes -= record.plain_bytes;
         self.put_volume_totals(record.volume, totals);
+        self.forget_accepted_loss(record)?;
         self.count(record, false)?;
         self.delete(key(record.volume, record.datafile));
         self.changed_keys()
@@ -578,7 +581,7 @@ impl<K: Kv> State<K> {
     }
 
     /// Adds a record to the index by backend and to the backends' sums, or removes it.
-    fn count(&mut self, record: &EncodingRecord, add: bool) -> Result<(), KvError> {
+    pub(super) fn count(&mut self, record: &EncodingRecord, add: bool) -> Result<(), KvError> {
         super::storage_limits::count(self, record, add)?;
         for (index, shard) in (0u32..).zip(&record.shards) {
             let key = index_key(shard.backend, record, index);
@@ -588,7 +591,11 @@ impl<K: Kv> State<K> {
                 self.delete(key);
             }
         }
+        let written_off = self.accepted_loss(record)?.unwrap_or_default();
         for (backend, shards) in placement::per_backend(record) {
+            if written_off.contains(&backend) {
+                continue;
+            }
             let mut load = self.backend_load(backend)?;
             let bytes = shards * record.shard_bytes;
             if add {

@@ -93,6 +93,8 @@ pub enum Table {
     PushLog = b'p',
     /// `volume, datafile, salt -> EncodingRecord`: what the losing side of a takeover has pushed.
     StrandedStripe = b's',
+    /// `volume, datafile -> set of backend ids`: held records whose loss was accepted, with their lost backends.
+    AcceptedLoss = b'z',
 }
 
 /// A key under construction.

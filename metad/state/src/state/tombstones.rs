@@ -17,7 +17,7 @@ use super::kv::{self, Kv, KvError, RowKey, prefix_end};
 use super::row::{Key, PAGE_ROWS, Table, array_at, decode, number_at};
 use super::{ApplyCommandError, State};
 use crate::placement::stored_shard_bytes;
-use qsfs_types::api::{Applied, MetadError};
+use qsfs_types::api::{Applied, Intent, MetadError};
 use qsfs_zstor::id::{BackendId, DatafileId, Salt, VolumeId};
 use qsfs_zstor::record::{EncodingRecord, ShardState};
 use serde::{Deserialize, Serialize};
@@ -146,6 +146,15 @@ pub(super) fn add_tombstone<K: Kv>(
     let bytes = stored_bytes(record);
     let due_ms = super::storage_limits::due_ms(state, record.volume, due_ms)?;
     for (backend, shard) in places {
+        // After an accepted loss, a record may name a retired backend, which would never confirm the deletion.
+        // Nodes without push logs know no such loss, and all nodes must apply an entry alike.
+        if state
+            .backend(backend)?
+            .is_some_and(|known| known.intent == Intent::Retire)
+            && state.has_push_logs()?
+        {
+            continue;
+        }
         let due = Due {
             due_ms,
             ordered: false,
@@ -156,7 +165,9 @@ pub(super) fn add_tombstone<K: Kv>(
             due
         });
     }
-    state.put_row(key, &tombstone);
+    if !tombstone.places.is_empty() {
+        state.put_row(key, &tombstone);
+    }
     state.changed_keys().tombstones = true;
     Ok(())
 }

@@ -459,6 +459,15 @@ pub enum Mutation {
     },
     /// Admin: forget the list of the changes that the losing side of a takeover had made.
     DismissLostChanges,
+    /// Client: stop reporting unreadable datafiles that only retained states have. Their records and shards stay.
+    AcceptLoss {
+        /// The volume of the datafiles.
+        volume: VolumeId,
+        /// The epoch under which the client holds the lease.
+        epoch: Epoch,
+        /// Ids of the datafiles. Those that the present has, or that the cluster can read, are ignored.
+        datafiles: Vec<DatafileId>,
+    },
 }
 
 /// Result of a [`Mutation`] that was applied.

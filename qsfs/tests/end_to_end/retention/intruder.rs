@@ -141,6 +141,9 @@ impl Target {
                     .filter(|one| one.stream == Stream::Data || one.datafile < self.volume.head.recover_from)
                     .map(|one| one.datafile).collect(),
             };
+            Mutation::AcceptLoss { .. } => Hits, Mutation::AcceptLoss {
+                volume, epoch, datafiles: self.records.iter().map(|one| one.datafile).collect(),
+            };
             Mutation::AbandonStripes { .. } => Hits, Mutation::AbandonStripes {
                 volume, epoch, records: self.records.clone(),
             };

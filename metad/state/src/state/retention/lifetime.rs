@@ -135,6 +135,7 @@ pub(super) fn resume<K: Kv>(
 ) -> Result<(), KvError> {
     let mut lifetime = Lifetime::of(state, record)?;
     count_held(state, row, (record, lifetime.until()), false)?;
+    state.forget_accepted_loss(record)?;
     lifetime.present_from = Some(row.next);
     lifetime.store(state, record);
     row.added_bytes += record.plain_bytes;

@@ -161,7 +161,9 @@ findings! {
         section: Data,
         meaning: "Some datafiles have too few good shards to be read completely. The text says whether backends are \
             only away, or shards are damaged.",
-        advice: "Bring backends back. `qsfs fsck VOLUME` names the affected files. If a location is lost for good, \
+        advice: "Bring backends back. `qsfs fsck VOLUME` names the affected files. With `--repair --from SOURCE` it \
+            heals them from a mirror or an old disk, and with `--accept-loss` it saves what is left of them. If a \
+            location is lost for good, \
             `qsfs takeover --state safe` continues from the newest state that the others have. If the metadata was \
             restored from before a change of the policy, `qsfs recover --from-backends` finds the newer shards.",
     }
