@@ -18,6 +18,7 @@ mod copy;
 mod flags;
 mod following;
 mod in_use;
+pub(crate) mod lost;
 mod names;
 pub(crate) mod objects;
 mod open_files;

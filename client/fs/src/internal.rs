@@ -1,6 +1,8 @@
 //! What the other crates of QSFS need from this one. It is not offered to other programs, and may change at any time.
 
+pub use crate::filesystem::lost::LOST_XATTR;
 pub use crate::filesystem::objects::{OBJECT_XATTR, SETTER_XATTR, UMASK_XATTR};
+pub use crate::namespace::extents::LOST_DATAFILE;
 pub use crate::namespace::feed::{FeedPosition, KnownPaths, PathEvent, PositionError};
 pub use crate::namespace::fragments::Fragment;
 pub use crate::namespace::owners::{OwnedTree, Owners, QUEUE_END_SLOT, QUEUE_SLOT, QueueState};

@@ -112,6 +112,9 @@ pub enum StoreError {
     /// The bytes are not local, and the cluster is known to be away. ENETUNREACH.
     #[error("datafile {0} is not local, and the cluster does not answer")]
     Offline(DatafileId),
+    /// The bytes are lost, and the owner has accepted that. EIO.
+    #[error("these bytes are lost, as `qsfs fsck --accept-loss` has recorded; replace the file")]
+    Lost,
 }
 
 impl StoreError {
@@ -126,6 +129,7 @@ impl StoreError {
             // `Unavailable` stands for any failed fetch, so it does not prove that too few shards are left.
             Self::Unavailable { .. }
             | Self::Released(_)
+            | Self::Lost
             | Self::Damaged { .. }
             | Self::Io { .. } => ErrorKind::Other,
         }

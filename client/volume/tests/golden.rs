@@ -15,6 +15,8 @@ mod version_4;
 mod version_5;
 #[path = "golden/version_6.rs"]
 mod version_6;
+#[path = "golden/version_7.rs"]
+mod version_7;
 
 use qsfs_disk::datafile::Datafile;
 use qsfs_disk::media::{DiskMedia, Media};

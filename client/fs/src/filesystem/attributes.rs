@@ -134,6 +134,9 @@ impl FileSystem {
                 .map(|path| path.as_os_str().as_bytes().to_vec())
                 .ok_or(FsError::NoXattr);
         }
+        if name == super::lost::LOST_XATTR.as_bytes() {
+            return self.lost_ranges(ino);
+        }
         Self::check_xattr(name)?;
         self.namespace
             .xattr(ino, name)?

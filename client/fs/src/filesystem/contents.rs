@@ -209,6 +209,9 @@ impl FileSystem {
         }
         let mut filled = offset;
         for run in runs(&extents, offset, end) {
+            if run.is_lost() {
+                return Err(StoreError::Lost.into());
+            }
             buffer[to_usize(filled - offset)..to_usize(run.start - offset)].fill(0);
             let at = to_usize(run.start - offset);
             let part = &mut buffer[at..at + to_usize(run.bytes)];
@@ -264,6 +267,9 @@ impl FileSystem {
             Ok((offset < size, runs(&extents, offset, offset + 1).pop()))
         };
         let (exists, run) = find()?;
+        if run.is_some_and(|run| run.is_lost()) {
+            return Err(StoreError::Lost.into());
+        }
         let mut byte = [0];
         if let Some(run) = run
             && !self.store.read_local(run.datafile, run.offset, &mut byte)?

@@ -108,6 +108,7 @@ pub(super) fn check(plan: &PlanContext<'_, '_>, action: &Action) -> Result<(), F
         | Action::Released { .. }
         | Action::Relocate { .. }
         | Action::JoinExtents { .. }
+        | Action::MarkLost { .. }
         | Action::CreateSnapshot { .. }
         | Action::RemoveSnapshot { .. }
         | Action::PruneSnapshot { .. }

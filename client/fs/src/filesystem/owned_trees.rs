@@ -53,6 +53,7 @@ fn touched(plan: &PlanContext<'_, '_>, action: &Action) -> Result<Vec<Ino>, FsEr
         | Action::Released { .. }
         | Action::Relocate { .. }
         | Action::JoinExtents { .. }
+        | Action::MarkLost { .. }
         | Action::CreateSnapshot { .. }
         | Action::RemoveSnapshot { .. }
         | Action::PruneSnapshot { .. }

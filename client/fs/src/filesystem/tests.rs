@@ -6,6 +6,7 @@ mod following;
 mod holes;
 mod joins;
 mod losses;
+mod lost;
 mod model;
 mod owned_trees;
 mod paths;

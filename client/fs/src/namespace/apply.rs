@@ -6,6 +6,7 @@
 
 mod attributes;
 mod contents;
+mod lost;
 mod quotas;
 mod relocate;
 mod restore;
@@ -178,7 +179,7 @@ pub(super) fn apply(draft: &mut Draft<'_>, meta: &mut MetaRow, operation: &Opera
     // These actions change no contents, so snapshots can keep using the current rows.
     if !matches!(
         operation.action,
-        Action::Relocate { .. } | Action::JoinExtents { .. }
+        Action::Relocate { .. } | Action::JoinExtents { .. } | Action::MarkLost { .. }
     ) {
         history::keep_former_rows(draft, &before)?;
     }
@@ -231,6 +232,12 @@ impl Application<'_, '_> {
                 files,
                 former,
             } => self.relocate(copies, sources, files, former),
+            Action::MarkLost {
+                datafile,
+                lost,
+                ino,
+                start,
+            } => self.mark_lost(*datafile, lost, (*ino, *start)),
             Action::JoinExtents { range } => self.join_extents(*range),
             Action::CreateSnapshot { name, scheduled } => self.create_snapshot(name, *scheduled),
             Action::RemoveSnapshot { number } => self.remove_snapshot(*number),

@@ -95,7 +95,10 @@ impl Namespace {
     pub(super) fn note_edits(&self, operation: &Operation, changes: &Layer) {
         let mut edits = self.edit_log.edits.lock();
         let Some(edits) = edits.as_mut() else { return };
-        let moves_data = matches!(operation.action, Action::Relocate { .. });
+        let moves_data = matches!(
+            operation.action,
+            Action::Relocate { .. } | Action::MarkLost { .. }
+        );
         if self.shows_snapshot() {
             // The rows describe the present state, which this namespace does not show.
             edits.incomplete |= moves_data;

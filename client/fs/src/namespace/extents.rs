@@ -18,6 +18,9 @@ use std::ops::ControlFlow;
 /// Maximum length up to which extents are merged if they are contiguous in the file and the datafile.
 pub const EXTENT_BYTES_MAX: u64 = 64 << 20;
 
+/// The datafile of all extents whose loss was accepted. No datafile has this id, so no reader can get bytes for them.
+pub const LOST_DATAFILE: DatafileId = DatafileId(0);
+
 /// A contiguous part of a file in one datafile.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FileExtent {
@@ -35,6 +38,23 @@ impl FileExtent {
     /// Offset in the file after the last byte.
     pub const fn end(&self) -> u64 {
         self.start + self.bytes
+    }
+
+    /// Whether the bytes are lost, and the owner has accepted that.
+    #[doc(hidden)]
+    pub fn is_lost(&self) -> bool {
+        self.datafile == LOST_DATAFILE
+    }
+
+    /// Returns the part of this extent that has these offsets in its datafile, unless it is empty.
+    #[doc(hidden)]
+    pub fn stored_in(&self, offsets: &std::ops::Range<u64>) -> Option<Self> {
+        let from = offsets.start.max(self.offset);
+        let to = offsets.end.min(self.offset + self.bytes);
+        (from < to).then(|| Self {
+            bytes: to - from,
+            ..self.after(self.start + (from - self.offset))
+        })
     }
 
     pub(super) fn decode(key: &[u8], value: &[u8]) -> Result<Self, TableError> {

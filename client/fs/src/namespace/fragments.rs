@@ -121,7 +121,7 @@ impl Namespace {
         rows.scan(b"e", b"f", &mut |key, value| {
             let ino = Ino(number_in(key, 1)?);
             let extent = FileExtent::decode(key, value)?;
-            let is_small = extent.bytes <= SMALL_BYTES_MAX;
+            let is_small = extent.bytes <= SMALL_BYTES_MAX && !extent.is_lost();
             let goes_on = ino == file && is_small;
             let ends = !goes_on || small.len() == FRAGMENT_EXTENTS_MAX;
             if is_cancelled() || (ends && finish(file, &mut small, goes_on)?.is_break()) {

@@ -121,6 +121,8 @@ impl Namespace {
             return;
         }
         match operation.action {
+            // No program has removed these bytes.
+            Action::MarkLost { .. } => return,
             Action::Unlink { reap: false, .. } | Action::Rename { reap: false, .. } => {
                 counted
                     .unlinked_at

@@ -17,7 +17,9 @@ use qsfs_zstor::id::DatafileId;
 use serde::{Deserialize, Serialize};
 
 /// Highest version of records that can be read and written.
-pub const RECORD_VERSION: u8 = 6;
+pub const RECORD_VERSION: u8 = 7;
+/// First version in which parts of files can be marked as lost.
+const FORMAT_LOST: u8 = 7;
 /// First version in which extents can be joined, and shared mounts can own trees.
 pub(super) const FORMAT_JOIN: u8 = 6;
 /// First version with shared mounts, and with several writes in one operation.
@@ -386,6 +388,17 @@ pub enum Action {
         /// The first inode of the tree.
         root: Ino,
     },
+    /// Marks bytes as lost, so that their datafile can be released. Reading them fails. Requires format version 7.
+    MarkLost {
+        /// The datafile that had the bytes.
+        datafile: DatafileId,
+        /// The offsets of the bytes in that datafile.
+        lost: std::ops::Range<u64>,
+        /// The file that used the bytes.
+        ino: Ino,
+        /// Where an extent begins in the file. Each of its versions that still has the bytes is split.
+        start: u64,
+    },
 }
 
 /// Limits of the quota of a directory. A limit of 0 means unlimited.
@@ -475,6 +488,7 @@ impl Action {
             Self::JoinExtents { .. } | Self::OwnTree { .. } | Self::ReleaseTree { .. } => {
                 FORMAT_JOIN
             }
+            Self::MarkLost { .. } => FORMAT_LOST,
             Self::SetFlags { .. } | Self::Share { .. } => FORMAT_GROUPS,
             // An ACL needs the newer format, because older versions of qsfs would keep the ACL but not update it
             // together with the mode.

@@ -23,7 +23,9 @@ impl Namespace {
     /// Returns the datafiles of the data stream with their live bytes. This includes datafiles without live bytes that
     /// were not released yet.
     pub fn live_datafiles(&self) -> Result<Vec<(DatafileId, u64)>, NamespaceError> {
-        Ok(live_datafiles(|| self.table.view())?.into_iter().collect())
+        let mut counted = live_datafiles(|| self.table.view())?;
+        counted.remove(&super::extents::LOST_DATAFILE);
+        Ok(counted.into_iter().collect())
     }
 
     /// Returns the attributes of an inode, or `None` if the inode does not exist.

@@ -50,6 +50,7 @@ const fn is_housekeeping(action: &Action) -> bool {
             | Action::Released { .. }
             | Action::Relocate { .. }
             | Action::JoinExtents { .. }
+            | Action::MarkLost { .. }
             | Action::CreateSnapshot {
                 scheduled: true,
                 ..

@@ -81,6 +81,7 @@ impl JournalChanges {
             | Action::Released { .. }
             | Action::Relocate { .. }
             | Action::JoinExtents { .. }
+            | Action::MarkLost { .. }
             | Action::CreateSnapshot { .. }
             | Action::RemoveSnapshot { .. }
             | Action::PruneSnapshot { .. }

@@ -86,6 +86,7 @@ impl<'a> Subject<'a> {
             | Action::Released { .. }
             | Action::Relocate { .. }
             | Action::JoinExtents { .. }
+            | Action::MarkLost { .. }
             | Action::PruneSnapshot { .. }
             | Action::SetKeepRule { .. }
             | Action::HoldSnapshot { .. }

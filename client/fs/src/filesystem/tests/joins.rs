@@ -5,7 +5,7 @@ use crate::namespace::fragments::Fragment;
 use proptest::test_runner::RngSeed;
 
 /// Small writes to one file, between snapshots and joins.
-fn small_steps() -> impl Strategy<Value = Vec<Step>> {
+pub(super) fn small_steps() -> impl Strategy<Value = Vec<Step>> {
     let step = prop_oneof![
         12 => (0..10_u64, 1..3_usize, any::<u8>())
             .prop_map(|(at, tens, byte)| Step::Write(0, at * 10, tens * 10, byte)),
