@@ -79,6 +79,9 @@ impl DiskContents {
         datafile: DatafileId,
         range: Range<u64>,
     ) -> Result<Bytes, StoreError> {
+        if datafile == qsfs_fs::internal::LOST_DATAFILE {
+            return Err(StoreError::Lost);
+        }
         if let Some(bytes) = self.tail.read(datafile, &range) {
             return Ok(bytes);
         }

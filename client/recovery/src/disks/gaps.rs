@@ -292,6 +292,7 @@ impl<'a> GapReplay<'a> {
             | Action::Reap { .. }
             | Action::SetXattr { .. }
             | Action::RemoveXattr { .. }
+            | Action::MarkLost { .. }
             | Action::SetFlags { .. } => {}
             _ => return Ok(()),
         }
