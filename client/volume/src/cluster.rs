@@ -158,6 +158,11 @@ pub trait Cluster: Send + Sync + 'static {
     async fn policy_standing(&self, _volume: &VolumeName) -> Result<PolicyStanding, MetadError> {
         Ok(PolicyStanding::default())
     }
+    /// The number of unreadable datafiles of a volume if all its other datafiles meet the policy, and otherwise 0.
+    #[doc(hidden)]
+    async fn only_unreadable(&self, _volume: VolumeId) -> Result<u64, MetadError> {
+        Ok(0)
+    }
     /// The read-only mounts and standbys of a volume that report to metad.
     async fn followers(&self, _volume: VolumeId) -> Result<Vec<FollowerReport>, MetadError> {
         Ok(Vec::new())
@@ -379,6 +384,19 @@ impl Cluster for MetadClient {
             counting: status.findings.iter().any(counting),
             resilvering: below_policy > 0 && works && resilver.waiting_for.is_none(),
         })
+    }
+
+    async fn only_unreadable(&self, volume: VolumeId) -> Result<u64, MetadError> {
+        let name = Cluster::volume_by_id(self, volume).await?.name;
+        let status = self.status().await?;
+        let is_counting = status
+            .findings
+            .iter()
+            .any(|finding| finding.is(FindingKind::StillCounting));
+        let found = status.volumes.iter().find(|one| one.name == name.as_str());
+        Ok(found
+            .filter(|one| !is_counting && one.below_policy <= one.unreadable)
+            .map_or(0, |one| one.unreadable))
     }
 
     async fn followers(&self, volume: VolumeId) -> Result<Vec<FollowerReport>, MetadError> {

@@ -24,6 +24,7 @@ pub mod choose;
 mod join;
 pub(crate) mod limit;
 mod ranges;
+pub(crate) mod rescue;
 mod rewrite;
 
 use limit::CompactionLimit;
@@ -144,6 +145,8 @@ pub struct Compaction {
     left_alone: Mutex<BTreeMap<DatafileId, Instant>>,
     /// Datafiles that must be rewritten even if they have few dead bytes.
     required: Mutex<BTreeSet<DatafileId>>,
+    /// Datafiles that the cluster cannot read. Only a rescue rewrites them.
+    lost: Mutex<BTreeSet<DatafileId>>,
     copied_bytes: AtomicU64,
 }
 
@@ -175,6 +178,7 @@ impl Compaction {
             copying_after: Mutex::default(),
             left_alone: Mutex::default(),
             required: Mutex::default(),
+            lost: Mutex::default(),
             copied_bytes: AtomicU64::default(),
         }
     }
@@ -254,7 +258,7 @@ impl Compaction {
             return Ok(false);
         };
         let time = REWRITE_TIME.max(self.expected_scan() * self.share(SCAN_SHARE));
-        self.rewrite(copies, claim, Instant::now() + time, cancelled)?;
+        self.rewrite(copies, None, claim, Instant::now() + time, cancelled)?;
         self.confirm_unused()?;
         Ok(true)
     }
@@ -302,9 +306,10 @@ impl Compaction {
         let live = self.counted()?;
         let mut left_alone = self.left_alone.lock();
         left_alone.retain(|_, failed| failed.elapsed() < LEFT_ALONE_FOR);
+        let lost = self.lost.lock().clone();
         let uses: Vec<DatafileUse> = committed
             .iter()
-            .filter(|(id, _)| !left_alone.contains_key(id))
+            .filter(|(id, _)| !left_alone.contains_key(id) && !lost.contains(id))
             .map(|(id, size)| DatafileUse {
                 id: *id,
                 bytes: size.plain,

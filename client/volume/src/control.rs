@@ -33,6 +33,9 @@ pub const BUSY: &str = "BUSY";
 /// Error code if everything that can be pushed is pushed, but work of write-behind is stranded.
 #[doc(hidden)]
 pub const STRANDED: &str = "STRANDED";
+/// Error code if everything is stored at full policy, except file contents that are damaged.
+#[doc(hidden)]
+pub const DAMAGED: &str = "DAMAGED";
 
 /// A request to a mount.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -138,6 +141,14 @@ pub enum Request {
         since: Option<String>,
         /// Whether the answer waits a few seconds for a change.
         waits: bool,
+    },
+    /// Save what is left of damaged datafiles, and mark the rest as lost.
+    #[doc(hidden)]
+    AcceptLoss {
+        /// Damaged datafiles that metad may not know of.
+        found: Vec<u64>,
+        /// Lost backends that will not return.
+        gone: Vec<u64>,
     },
 }
 
@@ -516,6 +527,9 @@ pub enum Answer {
     /// The answer to [`Request::Watch`].
     #[doc(hidden)]
     Watched(watch::WatchedPaths),
+    /// Answer to [`Request::AcceptLoss`].
+    #[doc(hidden)]
+    LossAccepted(crate::session::accept_loss::AcceptedLoss),
 }
 
 /// One line of an answer.

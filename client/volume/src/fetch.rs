@@ -28,6 +28,7 @@ mod pieces;
 mod range;
 pub(crate) mod reach;
 mod report;
+pub(crate) mod salvage;
 mod schedule;
 pub(crate) mod search;
 mod small_reads;

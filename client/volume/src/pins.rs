@@ -76,6 +76,8 @@ pub(crate) enum PinError {
     },
     #[error("{} are not local: {source}; run the command again to fetch the rest", units::bytes(*bytes))]
     Fetch { bytes: u64, source: FillError },
+    #[error("all other data is fetched, but {} are lost; `qsfs fsck VOLUME` names their files", units::bytes(*.0))]
+    Lost(u64),
     #[error("the pins were not changed: {0}")]
     Save(#[from] ReplaceError),
     #[error("the mount is ending")]
@@ -92,6 +94,7 @@ impl PinError {
             Self::NotFound(_) | Self::NotPinned(_) | Self::BelowPin(..) => ErrorKind::NotFound,
             Self::NotPlain(_) | Self::SnapshotList(_) => ErrorKind::InvalidInput,
             Self::TooMany | Self::DoesNotFit { .. } => ErrorKind::NoSpace,
+            Self::Lost(_) => ErrorKind::DataUnavailable,
             Self::Fetch { .. } | Self::Save(_) | Self::Interrupted => ErrorKind::Other,
             Self::Filesystem(error) => error.kind(),
             Self::Namespace(error) => error.kind(),

@@ -10,8 +10,10 @@
 //! checkpoints. A separate task renews the lease (`renewal`). The `role` says whether the session follows or writes. A
 //! session can also begin without the cluster (`offline`). It never continues across a `rollback` of its volume.
 
+pub(crate) mod accept_loss;
 mod access_rules;
 mod comparison;
+mod damage;
 mod deferred_checkpoint;
 mod disk_watch;
 mod event_loop;

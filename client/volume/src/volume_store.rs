@@ -340,6 +340,10 @@ impl VolumeStore {
         self.cache.awaits_metad()
     }
 
+    pub(crate) fn fetcher(&self) -> &Fetcher {
+        &self.fetcher
+    }
+
     /// Returns the store on the local disk.
     pub const fn local(&self) -> &Arc<LocalStore> {
         &self.local
@@ -490,7 +494,8 @@ impl Store for VolumeStore {
         let is_remote = |extent: &&FileExtent| {
             let range = extent.offset..extent.offset + extent.bytes;
             let is_cached = |cache: &ReadCache| cache.seems_to_hold(extent.datafile, range.clone());
-            !self.local.has_data(extent.datafile, range.end)
+            !extent.is_lost()
+                && !self.local.has_data(extent.datafile, range.end)
                 && !self.cache.read_cache().is_some_and(is_cached)
         };
         let remote: Vec<_> = extents.iter().filter(is_remote).copied().collect();

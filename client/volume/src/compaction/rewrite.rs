@@ -7,6 +7,7 @@
 //! compaction copies, or space is low. Copies never fill the push queue, where they would delay the push of new data.
 
 use super::{Compaction, CompactionError};
+use crate::fetch::salvage::SalvagedDatafile;
 use crate::space_check::{SpaceClaim, VolumeSpace};
 use crate::store::copies::CopyWriter;
 use crate::store::copies::pause_after;
@@ -39,6 +40,8 @@ const PUSH_LOOK_EVERY: Duration = Duration::from_millis(10);
 struct Rewrite<'a> {
     cancelled: &'a CancellationToken,
     claim: SpaceClaim<'a>,
+    /// The only source of the copies, if they rescue a damaged datafile.
+    salvaged: Option<&'a SalvagedDatafile>,
     /// The bytes that programs had written when the rewrite began, plus the bytes copied since. Copying may pause only
     /// while programs have written no more than this.
     keeps_up_with_bytes: u64,
@@ -68,10 +71,12 @@ fn take_up_to(
 }
 
 impl Compaction {
-    /// Makes these copies, but begins no new target datafile after the deadline.
+    /// Makes these copies, but begins no new target datafile after the deadline. Copies from `salvaged` are urgent, so
+    /// they heed neither the deadline nor the limit of compaction.
     pub(super) fn rewrite(
         &self,
         mut copies: Vec<PlannedCopy>,
+        salvaged: Option<&SalvagedDatafile>,
         claim: SpaceClaim<'_>,
         deadline: Instant,
         cancelled: &CancellationToken,
@@ -81,11 +86,14 @@ impl Compaction {
         let mut rewrite = Rewrite {
             cancelled,
             claim,
+            salvaged,
             keeps_up_with_bytes: self.written_bytes(),
             working_since: Instant::now(),
         };
         let mut copies = copies.into_iter().peekable();
-        while copies.peek().is_some() && self.wait_for_allowance(deadline, cancelled)? {
+        while copies.peek().is_some()
+            && (salvaged.is_some() || self.wait_for_allowance(deadline, cancelled)?)
+        {
             let begun = tokio::time::Instant::now();
             *self.copying_after.lock() = Some(self.local.last_id());
             let _journaled = Journaled(&self.copying_after);
@@ -162,7 +170,10 @@ impl Compaction {
     }
 
     /// Waits until more may be copied. Returns false if the push is stalled.
-    fn wait_for_push(&self, cancelled: &CancellationToken) -> Result<bool, CompactionError> {
+    pub(super) fn wait_for_push(
+        &self,
+        cancelled: &CancellationToken,
+    ) -> Result<bool, CompactionError> {
         let begun = Instant::now();
         while self.local.copies_must_wait() {
             if cancelled.is_cancelled() {
@@ -200,7 +211,10 @@ impl Compaction {
             if rewrite.cancelled.is_cancelled() {
                 return Err(CompactionError::Cancelled);
             }
-            if is_in_order {
+            if let Some(salvaged) = rewrite.salvaged {
+                let data = salvaged.read(&(copy.offset..copy.offset + copy.bytes));
+                sources.extend(data.map(|data| (copy, Some(data))));
+            } else if is_in_order {
                 sources.push((copy, None));
             } else if let Some(data) = self.read(copy.datafile, copy.offset, copy.bytes) {
                 // Fetched bytes are a slice that keeps its whole chunk in memory, so they are copied.

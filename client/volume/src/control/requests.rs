@@ -228,3 +228,15 @@ request! {
     } -> super::watch::WatchedPaths;
     Answer::Watched(paths) => paths
 }
+
+request! {
+    /// Saves what is left of damaged datafiles, and marks the rest as lost.
+    #[doc(hidden)]
+    AcceptLoss {
+        /// Damaged datafiles that metad may not know of.
+        found: Vec<u64>,
+        /// Lost backends that will not return.
+        gone: Vec<u64>,
+    } -> crate::session::accept_loss::AcceptedLoss;
+    Answer::LossAccepted(accepted) => accepted
+}

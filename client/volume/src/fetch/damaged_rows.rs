@@ -163,6 +163,36 @@ impl Fetcher {
             .await
     }
 
+    /// If an object has a corrupt piece, adds the intact chunks of a range to the read cache. Returns whether the range
+    /// is complete.
+    pub(super) async fn warm_remains(&self, object: &Arc<Object>, range: Range<u64>) -> bool {
+        let salt = object.record().salt;
+        if !self
+            .damaged_rows
+            .rows
+            .borrow()
+            .keys()
+            .any(|(other, _)| *other == salt)
+        {
+            return false;
+        }
+        let mut is_complete = true;
+        for chunk in object.header().chunks_covering(range) {
+            let chunks = chunk..chunk + 1;
+            let opened = Arc::clone(object);
+            let open =
+                move |remains: &StripeRemains| opened.open_remains(chunk..chunk + 1, remains);
+            match self
+                .read_remains(Class::ReadAhead, object, object.cipher_range(&chunks), open)
+                .await
+            {
+                Some(plain) => self.keep_on_disk(object, &chunks, plain.into()).await,
+                None => is_complete = false,
+            }
+        }
+        is_complete
+    }
+
     /// Fetches what is left of a range of the object, and passes it to `open`.
     async fn read_remains<T: Send + 'static>(
         &self,

@@ -80,7 +80,7 @@ impl Fetcher {
         spawn_blocking(read).await.ok()?
     }
 
-    async fn keep_on_disk(&self, object: &Object, chunks: &Chunks, plain: Bytes) {
+    pub(super) async fn keep_on_disk(&self, object: &Object, chunks: &Chunks, plain: Bytes) {
         // Journals are kept as whole files by the local store.
         let Some(cache) = self
             .cache
@@ -107,9 +107,11 @@ impl Fetcher {
             if range.end > object.header().plain_bytes() {
                 return Err(FetchError::PastEnd(object.header().plain_bytes()));
             }
-            let groups = object.groups_covering(range);
-            try_join_all(groups.map(|group| self.warm_group(&object, group))).await?;
-            Ok(())
+            let groups = object.groups_covering(range.clone());
+            match try_join_all(groups.map(|group| self.warm_group(&object, group))).await {
+                Err(_) if self.warm_remains(&object, range).await => Ok(()),
+                outcome => outcome.map(drop),
+            }
         };
         self.while_bytes_arrive(warm)
             .await

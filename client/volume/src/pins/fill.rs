@@ -34,7 +34,7 @@ pub(crate) enum FillError {
 /// One request to fetch.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct FillRequest {
-    datafile: DatafileId,
+    pub(super) datafile: DatafileId,
     /// From the first to the last missing byte of a block.
     range: Range<u64>,
     /// The missing bytes within `range`.

@@ -64,6 +64,8 @@ enum ScanStep {
 pub(super) struct TreeData {
     inodes: InodeSet,
     pub(super) files: u64,
+    /// The bytes whose loss was accepted. They are not in `ranges`.
+    pub(super) lost_bytes: u64,
     pub(super) ranges: Arc<DataRanges>,
 }
 
@@ -140,6 +142,10 @@ impl TreeData {
     }
 
     fn add_extent(&mut self, extent: &FileExtent) {
+        if extent.is_lost() {
+            self.lost_bytes += extent.bytes;
+            return;
+        }
         let range = extent.offset..extent.offset + extent.bytes;
         Arc::make_mut(&mut self.ranges).insert(extent.datafile, range);
     }

@@ -9,6 +9,7 @@ use crate::data_ranges::DataRanges;
 use crate::store::usage::BLOCK_BYTES;
 use parking_lot::Mutex;
 use qsfs_fs::store_api::StoreError;
+use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -16,9 +17,10 @@ use std::time::Duration;
 
 /// The time between two reports of the progress. A client that has gone away is noticed at the next report.
 const PROGRESS_EVERY: Duration = Duration::from_millis(200);
-/// The number of requests that may fail in a row before the cluster counts as unreachable. It exceeds the requests for
-/// one datafile, so that one lost datafile does not keep the others away.
+/// The number of requests that may fail in a row before the cluster counts as unreachable.
 const FAILURES_MAX: u32 = 100;
+/// No more failures count for one datafile, so that some lost datafiles do not keep the others away.
+const FAILURES_PER_DATAFILE: u32 = 4;
 /// How often the tree is scanned if its data was released in the meantime, because files were removed or compacted.
 const SCANS_MAX: u32 = 3;
 
@@ -106,6 +108,9 @@ impl Pins {
         self.fetch_once(&requests, progress).await?;
         let dropped = self.blocking(move |pins| pins.filler.plan(&from_tail));
         self.fetch_once(&dropped.await?, progress).await?;
+        if tree.lost_bytes > 0 {
+            return Err(PinError::Lost(tree.lost_bytes));
+        }
         let contents = self.blocking(move |pins| LocalContents {
             files: tree.files,
             bytes: tree.ranges.bytes(),
@@ -168,6 +173,7 @@ impl Pins {
         }
         let mut last_failure = None;
         let mut failures = 0;
+        let mut by_datafile = BTreeMap::<_, u32>::new();
         let fetching = self.filler.fetch(plan, |request, outcome| {
             match outcome {
                 Ok(()) => {
@@ -176,11 +182,13 @@ impl Pins {
                     progress.lock().done_bytes += request.bytes;
                 }
                 Err(error) => {
+                    let of_datafile = by_datafile.entry(request.datafile).or_default();
+                    *of_datafile += 1;
                     // Further data would find no room either.
                     failures += if matches!(error, FillError::NoRoom) {
                         FAILURES_MAX
                     } else {
-                        1
+                        u32::from(*of_datafile <= FAILURES_PER_DATAFILE)
                     };
                     last_failure = Some(error);
                 }

@@ -93,6 +93,7 @@ impl Session {
             Some(Stage::Sealed) => "sealed",
             Some(Stage::Pushed) => "pushed",
             Some(Stage::Open) => "open",
+            None if id == qsfs_fs::internal::LOST_DATAFILE => "lost",
             None if self.local().is_open(id) => "open",
             None => "remote",
         };

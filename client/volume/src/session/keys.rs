@@ -4,6 +4,7 @@
 //! be read with a kit that metad accepts. metad gets the verifier of a key before the key itself is announced, so that
 //! the present key can always be proven.
 
+use super::damage::LostDatafiles;
 use super::{Session, SyncError};
 use crate::backlog::WaitLimit;
 use crate::cluster::Cluster;
@@ -34,6 +35,8 @@ const RETRY_PAUSES: Backoff = Backoff::new(Duration::from_secs(5), Duration::fro
 /// Re-encryption fails if no datafile is replaced for this long. The time spent in pushes that make progress does not
 /// count.
 const STALL_MAX: Duration = Duration::from_secs(1_800);
+/// If more headers than this cannot be read although no loss is known, the backends are probably away.
+const UNREAD_HEADERS_MAX: usize = 8;
 
 fn wrong_key(volume: &Volume, reason: impl ToString) -> MountError {
     MountError::WrongKey {
@@ -183,6 +186,7 @@ impl Session {
         // Finish the running pushes first, because a push that began before the rotation still uses the former key.
         push().await?;
         let mut left = self.with_former_keys().await?;
+        let mut lost = self.lost_datafiles().await?;
         let bytes = |records: &[EncodingRecord]| {
             records.iter().map(|record| record.plain_bytes).sum::<u64>()
         };
@@ -194,7 +198,11 @@ impl Session {
             self.mount.checkpoint_wanted.store(true, Ordering::Release);
         }
         let mut deadline = Instant::now() + STALL_MAX;
-        while !left.is_empty() {
+        // A checkpoint replaces even a journal that is lost.
+        while left
+            .iter()
+            .any(|record| record.stream == Stream::Meta || !lost.contains(&record.datafile))
+        {
             progress(Progress {
                 done_bytes: total_bytes - bytes(&left),
                 total_bytes,
@@ -218,6 +226,7 @@ impl Session {
                 .iter()
                 .map(|record| record.datafile)
                 .collect();
+            lost = self.lost_datafiles().await?;
             let before = left.len();
             left.retain(|record| present.contains(&record.datafile));
             if left.len() < before {
@@ -228,7 +237,22 @@ impl Session {
                 )));
             }
         }
+        if !left.is_empty() {
+            return Err(MountError::Reencrypt(format!(
+                "all other data has the newest key, but {} unreadable datafiles were left out. `qsfs fsck {}` names \
+                 their files and the next step",
+                left.len(),
+                self.volume.name
+            )));
+        }
         Ok(total_bytes)
+    }
+
+    async fn lost_datafiles(&self) -> Result<BTreeSet<DatafileId>, MountError> {
+        let lost = LostDatafiles::list(&self.context).await;
+        Ok(lost
+            .map_err(MountError::metad("list the lost datafiles"))?
+            .all)
     }
 
     async fn records(&self) -> Result<Vec<EncodingRecord>, MountError> {
@@ -236,13 +260,25 @@ impl Session {
         records.map_err(MountError::metad("list the volume's records"))
     }
 
+    /// A datafile that cannot be read counts as having a former key.
     async fn with_former_keys(&self) -> Result<Vec<EncodingRecord>, MountError> {
         let key = self.context.key.lock().clone();
         let mut found = Vec::new();
+        let lost = self.lost_datafiles().await?;
+        let mut unread = 0..UNREAD_HEADERS_MAX;
         for record in self.records().await? {
+            if lost.contains(&record.datafile) {
+                found.push(record);
+                continue;
+            }
             match self.fetcher.object(record.datafile).await {
                 Ok(object) if !object.has_key(&key) => found.push(record),
                 Ok(_) | Err(FetchError::NoRecord(_)) => {}
+                Err(FetchError::TooFewShards(..) | FetchError::Header(_))
+                    if unread.next().is_some() =>
+                {
+                    found.push(record)
+                }
                 Err(error) => {
                     return Err(MountError::Reencrypt(format!(
                         "datafile {}: {error}",

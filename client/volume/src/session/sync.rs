@@ -1,6 +1,7 @@
 //! `qsfs sync`: seals and pushes everything, and waits until it is committed and meets the policy.
 
 use super::Session;
+use super::damage::LostDatafiles;
 use super::stranded::USUAL_WINDOW;
 use crate::backlog::WaitLimit;
 use crate::cluster::PolicyStanding;
@@ -58,6 +59,9 @@ pub enum SyncError {
     /// Everything is committed, but metad does not answer whether the datafiles meet the policy.
     #[error("everything is committed, but metad does not say whether at full policy: {0}")]
     Policy(MetadError),
+    /// All journals and all other datafiles meet the policy, but some file contents are damaged.
+    #[error("everything else is stored at full policy, but {0}")]
+    Damaged(String),
 }
 
 impl SyncError {
@@ -68,7 +72,7 @@ impl SyncError {
             Self::Settle(error) => error.kind(),
             Self::Seal(_) => ErrorKind::Other,
             Self::BelowPolicy { .. } => ErrorKind::PolicyUnmet,
-            Self::Missing(_) => ErrorKind::DataUnavailable,
+            Self::Missing(_) | Self::Damaged(_) => ErrorKind::DataUnavailable,
             Self::Policy(_) => ErrorKind::NoQuorum,
         }
     }
@@ -229,6 +233,33 @@ impl Session {
         }
     }
 
+    /// Fails if the datafiles below policy are all lost, because no rebuild can help them.
+    async fn check_not_only_lost(&self, below_policy: usize) -> Result<(), SyncError> {
+        let cluster = &self.context.cluster;
+        let lost = cluster.lost_records(self.volume.id, DatafileId(0)).await;
+        if lost.map_err(SyncError::Policy)?.is_empty() {
+            return Ok(());
+        }
+        let count = cluster
+            .only_unreadable(self.volume.id)
+            .await
+            .map_err(SyncError::Policy)?;
+        if count == 0 || count < below_policy as u64 {
+            return Ok(());
+        }
+        let text = format!(
+            "{count} datafiles cannot be read completely; `qsfs fsck {}` names their files and the next step",
+            self.volume.name
+        );
+        let lost = LostDatafiles::list(&self.context)
+            .await
+            .map_err(SyncError::Policy)?;
+        Err(match lost.has_journals {
+            true => SyncError::Missing(text),
+            false => SyncError::Damaged(text),
+        })
+    }
+
     /// Waits until all datafiles meet the policy, as long as re-silvering can achieve that now. This includes older
     /// datafiles, which may have lost shards since.
     async fn until_policy_holds(
@@ -277,6 +308,7 @@ impl Session {
             } else {
                 (below.len(), missing, can_meet_policy(&self.context))
             };
+            self.check_not_only_lost(datafiles).await?;
             if datafiles < std::mem::replace(&mut last_count, datafiles) {
                 progressed = Instant::now();
             }

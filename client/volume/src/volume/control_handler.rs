@@ -6,7 +6,7 @@ use super::{DetachError, Frontend};
 use crate::access_keys::AccessKeyAction;
 use crate::backlog::WaitLimit;
 use crate::control::server::{Handler, Refusal};
-use crate::control::{Answer, BUSY, Progress, Request, STRANDED};
+use crate::control::{Answer, BUSY, DAMAGED, Progress, Request, STRANDED};
 use crate::error::MountError;
 use crate::pins::{PinError, Pins};
 use crate::push::SettleError;
@@ -173,6 +173,12 @@ impl ControlHandler {
                 let done = self.session.reencrypt(&tell).await;
                 done.map(|bytes| Answer::Reencrypted { bytes })
                     .map_err(|error| mount_refusal(&error))
+            }
+            Request::AcceptLoss { found, gone } => {
+                let tell = move |step| drop(progress.try_send(step));
+                let done = self.session.accept_loss(&found, &gone, &tell).await;
+                done.map(Answer::LossAccepted)
+                    .map_err(|error| Refusal::new("FAILED", error.kind(), error))
             }
             Request::Info { path } => self.info(&path).await,
             Request::LocalParts { path } => self.local_parts(path).await,
@@ -355,6 +361,7 @@ fn refusal(error: &SyncError) -> Refusal {
         SyncError::Seal(_) | SyncError::Settle(SettleError::Ended) => "FAILED",
         SyncError::Settle(SettleError::Fenced(_)) => "FENCED",
         SyncError::Settle(SettleError::Deadline { .. }) => "DEADLINE",
+        SyncError::Damaged(_) => DAMAGED,
         SyncError::BelowPolicy { .. } | SyncError::Policy(_) | SyncError::Missing(_) => "POLICY",
     };
     Refusal::new(code, error.kind(), error)

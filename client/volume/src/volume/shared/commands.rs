@@ -12,19 +12,23 @@ use tokio::sync::mpsc;
 /// Time between two reports of progress while the leader works.
 const PROGRESS_EVERY: Duration = Duration::from_secs(1);
 /// The codes of refusals that commands tell apart.
-const CODES: [&str; 6] = [
+const CODES: [&str; 7] = [
     "POLICY",
     "DEADLINE",
     "FENCED",
     "NOT_FOUND",
     "EXISTS",
+    crate::control::DAMAGED,
     "READ_ONLY",
 ];
 
 /// Whether only the leader can carry out this request.
 pub(in crate::volume) fn needs_leader(request: &Request) -> bool {
     match request {
-        Request::Sync { .. } | Request::Reencrypt | Request::AccessKeys { .. } => true,
+        Request::Sync { .. }
+        | Request::Reencrypt
+        | Request::AccessKeys { .. }
+        | Request::AcceptLoss { .. } => true,
         Request::Snapshots { action } => !matches!(action, SnapshotAction::List),
         Request::Quota { change, .. } => !matches!(change, QuotaChange::Show),
         _ => false,

@@ -1,0 +1,186 @@
+//! Collects all that is left of a damaged datafile: from the local disk, and from the remains of its shards.
+//!
+//! Unlike a read, this waits for no backend, and tells bytes that are lost from bytes whose backend has not answered.
+
+use super::{FetchError, Fetcher, Object};
+use crate::data_ranges::DataRanges;
+use crate::store::LocalStore;
+use bytes::Bytes;
+use futures::future::join_all;
+use qsfs_link::Class;
+use qsfs_proto::api::{Intent, Verdict};
+use qsfs_zdb::client::ClientError;
+use qsfs_zstor::codec::PieceRef;
+use qsfs_zstor::id::{BackendId, DatafileId};
+use qsfs_zstor::internal::StripeRemains;
+use qsfs_zstor::record::EncodingRecord;
+use std::collections::BTreeSet;
+use std::ops::Range;
+
+/// The used bytes of one datafile, as far as they can be read.
+pub(crate) struct SalvagedDatafile {
+    /// As long as the datafile. Only the ranges in `found` are valid.
+    plain: Bytes,
+    found: Vec<Range<u64>>,
+    /// The used ranges that cannot be read, in order.
+    pub(crate) lost: Vec<Range<u64>>,
+    /// The backends that have not answered, and may have the lost bytes.
+    pub(crate) silent: BTreeSet<BackendId>,
+    /// Whether shards have moved meanwhile, so that they may have been missed.
+    pub(crate) has_moved: bool,
+}
+
+fn indices(range: &Range<u64>) -> Range<usize> {
+    let index = |offset| usize::try_from(offset).expect("a datafile fits into the address space");
+    index(range.start)..index(range.end)
+}
+
+impl SalvagedDatafile {
+    /// Returns the bytes of a range if all of them were found.
+    pub(crate) fn read(&self, range: &Range<u64>) -> Option<Bytes> {
+        let around = self
+            .found
+            .get(self.found.partition_point(|found| found.end < range.end))?;
+        (around.start <= range.start).then(|| self.plain.slice(indices(range)))
+    }
+}
+
+/// Reads single chunks from the remains of a stripe.
+struct RemainsReader<'a> {
+    fetcher: &'a Fetcher,
+    object: Object,
+    remains: StripeRemains,
+    silent: BTreeSet<BackendId>,
+    last_chunk: Option<(u32, Option<Vec<u8>>)>,
+}
+
+impl RemainsReader<'_> {
+    /// Returns what a backend has of a piece, or the backend if it does not say.
+    async fn piece(&self, piece: PieceRef) -> Result<Option<Bytes>, BackendId> {
+        let id = self.object.record().shards[piece.shard].backend;
+        let backends = &self.fetcher.backends;
+        let backend = backends.describe(id).ok_or(id)?;
+        if backend.verdict >= Verdict::Down
+            || backend.intent == Intent::Retire
+            || self.silent.contains(&id)
+        {
+            return Err(id);
+        }
+        let client = backends.client(id).await.ok_or(id)?;
+        let shard = u32::try_from(piece.shard).expect("at most 64 shards");
+        let key = self
+            .object
+            .stripe()
+            .piece_key(shard, piece.piece)
+            .to_bytes();
+        match client.get_unverified(Class::Background, &key).await {
+            Err(ClientError::Corrupt { .. }) => Ok(None),
+            answer => answer.map_err(|_| id),
+        }
+    }
+
+    async fn fetch(&mut self, range: Range<u64>) {
+        loop {
+            let needed = self.remains.needed(range.clone());
+            if needed.is_empty() {
+                return;
+            }
+            let answers = join_all(needed.iter().map(|piece| self.piece(*piece))).await;
+            for (piece, answer) in needed.into_iter().zip(answers) {
+                self.silent.extend(answer.as_ref().err());
+                self.remains.supply(piece, answer.unwrap_or_default());
+            }
+        }
+    }
+
+    async fn open_header(&mut self) -> Result<(), FetchError> {
+        self.fetch(0..self.object.stripe().object_header_bytes() as u64)
+            .await;
+        let key = self.fetcher.key.lock().clone();
+        if let Some(header) = self.remains.authentic_header(&key) {
+            self.object = self.object.open_header(&key, &header)?;
+        }
+        Ok(())
+    }
+
+    /// Reads a range that lies within one chunk.
+    async fn read(&mut self, range: &Range<u64>) -> Option<&[u8]> {
+        if !self.object.has_header() {
+            return None;
+        }
+        let chunks = self.object.header().chunks_covering(range.clone());
+        if self
+            .last_chunk
+            .as_ref()
+            .is_none_or(|(index, _)| *index != chunks.start)
+        {
+            self.fetch(self.object.cipher_range(&chunks)).await;
+            self.last_chunk = Some((
+                chunks.start,
+                self.object.open_remains(chunks.clone(), &self.remains),
+            ));
+        }
+        let first = self.object.plain_range(&chunks).start;
+        let (_, plain) = self.last_chunk.as_ref()?;
+        plain
+            .as_ref()?
+            .get(indices(&(range.start - first..range.end - first)))
+    }
+}
+
+impl Fetcher {
+    /// Reads the `used` ranges of a datafile into memory. The future blocks, so it needs a thread of its own.
+    pub(crate) async fn salvage(
+        &self,
+        local: &LocalStore,
+        id: DatafileId,
+        used: &DataRanges,
+    ) -> Result<SalvagedDatafile, FetchError> {
+        let record = self.record(id).await?;
+        let object = Object::without_header(record.clone())?;
+        let mut reader = RemainsReader {
+            fetcher: self,
+            remains: StripeRemains::new(*object.stripe()),
+            object,
+            silent: BTreeSet::new(),
+            last_chunk: None,
+        };
+        reader.open_header().await?;
+        let mut plain = vec![0; indices(&(0..record.plain_bytes)).len()];
+        let mut found = DataRanges::default();
+        for (_, Range { mut start, end }) in used.iter() {
+            while start < end {
+                let part = start..end.min((start + 1).next_multiple_of(record.chunk_bytes.into()));
+                start = part.end;
+                let buffer = plain
+                    .get_mut(indices(&part))
+                    .ok_or(FetchError::PastEnd(record.plain_bytes))?;
+                let is_local = matches!(local.read_data(id, part.start, buffer), Ok(true))
+                    || self
+                        .read_cache()
+                        .is_some_and(|cache| cache.read(id, part.start, buffer));
+                if !is_local {
+                    let Some(bytes) = reader.read(&part).await else {
+                        continue;
+                    };
+                    buffer.copy_from_slice(bytes);
+                }
+                found.insert_exactly(id, part);
+            }
+        }
+        let places = |of: &EncodingRecord| {
+            (
+                of.salt,
+                Vec::from_iter(of.shards.iter().map(|shard| shard.backend)),
+            )
+        };
+        let has_moved = places(&self.record(id).await?) != places(&record);
+        Ok(SalvagedDatafile {
+            plain: plain.into(),
+            lost: used.without(&found).map(|(_, range)| range).collect(),
+            found: found.iter().map(|(_, range)| range).collect(),
+            silent: reader.silent,
+            has_moved,
+        })
+    }
+}
