@@ -2,6 +2,7 @@
 //!
 //! Every loss is an entry in the log of metad, so nothing is asked while that log stands still.
 
+use super::damage::RoutineRescue;
 use super::mount::Mount;
 use crate::push::lost_shards::{StoreAgainError, store_again};
 use crate::push::transfer::TransferContext;
@@ -27,6 +28,7 @@ struct Healing {
     mount: Arc<Mount>,
     /// The local datafiles that could not be stored again, with the time of the next attempt and the further pauses.
     retries: BTreeMap<DatafileId, (Instant, Backoff)>,
+    rescue: RoutineRescue,
 }
 
 /// Runs until the future is dropped.
@@ -35,6 +37,7 @@ pub(super) async fn run(context: TransferContext, mount: Arc<Mount>) {
         context,
         mount,
         retries: BTreeMap::new(),
+        rescue: RoutineRescue::default(),
     };
     let mut seen_index = None;
     let mut last_round_at = None;
@@ -98,6 +101,9 @@ impl Healing {
             }
         }
         self.retries.retain(|id, _| lost.contains(id));
+        self.rescue
+            .round(&self.context, &self.mount, pages > 0)
+            .await?;
         Ok(pages)
     }
 
