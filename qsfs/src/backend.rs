@@ -277,12 +277,27 @@ async fn wait_empty(
             bar.finish_and_clear();
             let text = match left {
                 0 => holds_tails(id, tails),
-                _ => format!("backend {id} still holds {left} shards; draining continues"),
+                _ => format!(
+                    "backend {id} still holds {left} shards; draining continues{}",
+                    unreadable_advice(&status)
+                ),
             };
             return Err(CommandError::new(ErrorKind::FindingsRemain, text).into());
         }
         tokio::time::sleep(LOOK_EVERY).await;
     }
+}
+
+/// Returns a sentence for each volume with shards that no drain can move.
+fn unreadable_advice(status: &Status) -> String {
+    let damaged = status.volumes.iter().filter(|volume| volume.unreadable > 0);
+    let sentences = damaged.map(|volume| {
+        format!(
+            ". The shards of {} unreadable datafiles cannot be moved; `qsfs fsck {}` names the next step",
+            volume.unreadable, volume.name
+        )
+    });
+    sentences.collect::<Vec<_>>().concat()
 }
 
 /// Whether a backend that is leaving holds nothing but tails, which their writers are about to push.
@@ -322,8 +337,10 @@ async fn retire(connection: &ClusterConnection, id: u64, apply: bool) -> anyhow:
         )
     {
         anyhow::bail!(
-            "backend {id} still holds {} shards, which are being rebuilt elsewhere; wait for that: `qsfs heal status`",
-            backend.shards
+            "backend {id} still holds {} shards, which are being rebuilt elsewhere; wait for that: `qsfs heal \
+             status`{}",
+            backend.shards,
+            unreadable_advice(&status)
         );
     }
     if backend.shards > 0 {

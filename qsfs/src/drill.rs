@@ -5,7 +5,7 @@ mod from_disks;
 mod kit_mount;
 pub(crate) mod schedule;
 
-use crate::output::{print, print_json, printable};
+use crate::output::{notice, print, print_json, printable};
 use crate::progress;
 use crate::scratch::{KitArguments, LiveMount, ScratchVolume, until_interrupted};
 use anyhow::Context as _;
@@ -149,5 +149,12 @@ async fn compare(
         since,
         sample,
     };
-    Ok(spawn_blocking(move || comparison.run(begun)).await??)
+    let (result, accepted) = spawn_blocking(move || comparison.run_and_list(begun)).await??;
+    for path in accepted {
+        notice(&printable(&format!(
+            "left out /{}, whose loss was accepted",
+            path.display()
+        )));
+    }
+    Ok(result)
 }

@@ -1,10 +1,12 @@
 //! `qsfs fsck`: verify a whole volume.
 
+mod accept_loss;
 mod restore;
 
 use crate::output::{print, print_json, printable};
 use crate::scratch::{KitArguments, ScratchVolume, until_interrupted};
 use crate::{progress, units};
+use accept_loss::AcceptArguments;
 use clap::Args;
 use qsfs_admin::internal::ParseError;
 use qsfs_admin::local_volume::with_session;
@@ -31,6 +33,8 @@ pub(crate) struct FsckArguments {
     /// Begin anew instead of continuing an interrupted check
     #[arg(long)]
     restart: bool,
+    #[command(flatten)]
+    accept: AcceptArguments,
     /// Print JSON
     #[arg(long)]
     json: bool,
@@ -45,14 +49,18 @@ fn parse_percent(text: &str) -> Result<f64, ParseError> {
 
 pub(crate) async fn run(arguments: &FsckArguments, cluster: Option<&Path>) -> anyhow::Result<()> {
     let scratch = ScratchVolume::prepare(&arguments.volume, cluster).await?;
-    let checking = arguments.restore.around(&scratch, async || {
-        Box::pin(check(arguments, &scratch)).await
+    let check_once = async || Box::pin(check(arguments, &scratch)).await;
+    let checking = arguments.accept.around(&scratch, cluster, async || {
+        Box::pin(arguments.restore.around(&scratch, &check_once)).await
     });
     let outcome = until_interrupted(Box::pin(checking)).await??;
     if arguments.json {
         print_json("fsck", &outcome)?
     } else {
         print(&render(&outcome))?
+    }
+    if arguments.accept.is_plan() {
+        return arguments.accept.print_plan(&scratch, &outcome).await;
     }
     Ok(verdict(&outcome, arguments.repair)?)
 }
@@ -95,7 +103,8 @@ fn verdict(outcome: &FsckOutcome, repair: bool) -> Result<(), CommandError> {
     {
         (
             ErrorKind::DataUnavailable,
-            "some data cannot be read; bring backends back, or restore or remove what is listed",
+            "some data cannot be read; bring backends back, or run this again with `--repair --from SOURCE` for a \
+             mirror or an old disk. Without either, `--accept-loss` saves what is left",
         )
     } else if report.problems.is_empty()
         && outcome
@@ -142,6 +151,7 @@ fn render(outcome: &FsckOutcome) -> String {
         let names = file.snapshots.join(", ");
         lines.push(format!("cannot be read in {noun} {names}: {}", file.path));
     }
+    lines.extend(accept_loss::lines(outcome));
     if outcome.snapshots_may_have_more {
         lines.push(
             "too many files are affected to look for all of them in the snapshots".to_owned(),

@@ -92,6 +92,7 @@ fn heading(datafile: &DatafileInfo, bytes: u64, local_bytes: u64) -> String {
     let cached = match datafile.local.as_str() {
         "remote" if local_bytes == 0 => "not cached".to_owned(),
         "remote" => format!("{} in the read cache", units::bytes(local_bytes)),
+        "lost" => return format!("accepted loss: {} of this file", units::bytes(bytes)),
         other => other.to_owned(),
     };
     let committed = match datafile.committed {

@@ -92,6 +92,14 @@ pub(crate) async fn mount_of(
 }
 
 impl VolumeAccess {
+    pub(crate) fn new(name: &str, kit: Option<PathBuf>, state_dir: Option<PathBuf>) -> Self {
+        Self {
+            volume: name.into(),
+            kit,
+            state_dir,
+        }
+    }
+
     pub(crate) fn name(&self) -> Cow<'_, str> {
         self.volume.to_string_lossy()
     }

@@ -75,6 +75,9 @@ struct Affected {
     snapshots: BTreeSet<u64>,
     hit: HitFiles,
     in_snapshots: Vec<UnreadableVersions>,
+    /// The same as `files` and `hit`, for bytes whose loss was accepted.
+    accepted_files: BTreeSet<Ino>,
+    accepted: HitFiles,
     /// Datafiles that have no record, or whose record ends before the bytes that files use.
     unrecorded: BTreeSet<DatafileId>,
 }
@@ -157,11 +160,24 @@ pub async fn check_in_detail(
     }));
     check_namespace(session, &affected, &mut report)?;
     progress.finish();
+    let namespace = session.filesystem.namespace();
+    let accepted = namespace.paths(&affected.accepted_files)?;
+    let damaged = bad
+        .iter()
+        .filter(|(_, stripe)| stripe.has_lost(0..u64::MAX));
     Ok(FsckOutcome {
         report,
         restore: None,
         unreadable_in_snapshots: affected.in_snapshots,
-        snapshots_may_have_more: affected.hit.is_cut,
+        snapshots_may_have_more: affected.hit.is_cut || affected.accepted.is_cut,
+        accepted_files: accepted
+            .keys()
+            .map(|path| path.display().to_string())
+            .collect(),
+        accepted_in_snapshots: affected
+            .accepted
+            .in_snapshots(namespace, &FileExtent::is_lost)?,
+        damaged_datafiles: damaged.map(|(id, _)| id.0).collect(),
     })
 }
 
@@ -239,7 +255,7 @@ async fn find_affected(
     };
     let is_lost = |extent: &FileExtent| {
         let range = extent.offset..extent.offset + extent.bytes;
-        is_unrecorded(extent)
+        (is_unrecorded(extent) && !extent.is_lost())
             || foreign.contains(&extent.datafile)
             || bad
                 .get(&extent.datafile)
@@ -247,7 +263,15 @@ async fn find_affected(
     };
     let namespace = session.filesystem.namespace();
     namespace.references(&mut |owner, extent| {
-        if is_lost(extent) {
+        if extent.is_lost() {
+            match owner {
+                Owner::File(range) => {
+                    affected.accepted_files.insert(range.ino);
+                    affected.accepted.add(range.ino, extent);
+                }
+                Owner::Snapshot(former) => affected.accepted.add(former.ino, extent),
+            }
+        } else if is_lost(extent) {
             affected
                 .unrecorded
                 .extend(is_unrecorded(extent).then_some(extent.datafile));

@@ -101,6 +101,7 @@ metad restore /backup/qsfs.backup --name nas --location home --listen 10.0.0.1:7
 metad recover --data /var/lib/qsfs/metad --apply
 fsck photos
 fsck photos --repair
+fsck photos --accept-loss
 drill photos --kit /media/usb/photos.kit
 drill photos --schedule weekly
 history photos

@@ -9,10 +9,12 @@ use crate::control::call_with_progress;
 use crate::output::notice;
 use crate::units;
 use anyhow::Context as _;
+use qsfs_proto::api::Verdict;
 use qsfs_volume::control::{self, Client, ControlError, MountLocation, requests};
 use qsfs_volume::internal::ALLOW_DEGRADED_ADVICE;
 use std::fs::Metadata;
 use std::os::unix::fs::MetadataExt as _;
+use std::path::Path;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
@@ -49,8 +51,9 @@ fn without_advice_for_sync(mut error: ControlError) -> ControlError {
     error
 }
 
-/// Waits until all copies are stored at full policy, and drops what this machine has cached of them.
-pub(super) fn store(mount: &MountLocation) -> anyhow::Result<()> {
+/// Waits until all copies are stored at full policy, and drops what this machine has cached of them. Returns
+/// whether the volume has damaged datafiles, for which neither holds.
+pub(super) fn store(mount: &MountLocation) -> anyhow::Result<bool> {
     check_mounted(mount)?;
     let client = Client::new(mount.socket.clone());
     let sync = requests::Sync {
@@ -59,16 +62,33 @@ pub(super) fn store(mount: &MountLocation) -> anyhow::Result<()> {
     };
     Handle::current().block_on(async {
         crate::write_back::write_back(mount, crate::write_back::CommandDeadline::new(None)).await?;
-        call_with_progress("storing", &client, sync)
-            .await
-            .map_err(without_advice_for_sync)?;
-        if let Some(kept) = client.call(requests::Evict).await?.kept_in_doubt() {
+        let has_damage = match call_with_progress("storing", &client, sync).await {
+            Err(ControlError::Refused { code, .. }) if code == control::DAMAGED => true,
+            synced => synced.map(|_| false).map_err(without_advice_for_sync)?,
+        };
+        if let Some(kept) = client.call(requests::Evict).await?.kept_in_doubt()
+            && !has_damage
+        {
             anyhow::bail!(
                 "cannot read back from the backends, so the originals stay; kept: {kept}"
             );
         }
-        Ok(())
+        Ok(has_damage)
     })
+}
+
+/// Whether all shards of a copy are available, and this machine has cached nothing of it.
+async fn is_clear_of_damage(mount: &MountLocation, copy: &Path) -> anyhow::Result<bool> {
+    let client = Client::new(mount.socket.clone());
+    let path = copy.strip_prefix(&mount.root)?.to_owned();
+    let local = client
+        .call(requests::LocalParts { path: path.clone() })
+        .await?;
+    let datafiles = client.call(requests::Info { path }).await?.datafiles;
+    let mut shards = datafiles.iter().flat_map(|datafile| &datafile.shards);
+    Ok(local.iter().all(|part| part.local_bytes == 0)
+        && datafiles.iter().all(|datafile| datafile.committed)
+        && shards.all(|shard| shard.state == "stored" && shard.verdict == Verdict::Up.as_str()))
 }
 
 /// The files that have copies, and whose originals still exist.
@@ -187,7 +207,15 @@ impl<'a> MoveBatch<'a> {
         if self.files.is_empty() {
             return Ok(());
         }
-        store(self.mount)?;
+        if store(self.mount)? {
+            for file in std::mem::take(&mut self.files) {
+                match Handle::current().block_on(is_clear_of_damage(self.mount, &file.names[0].to))
+                {
+                    Ok(true) => self.files.push(file),
+                    Ok(false) | Err(_) => self.ledger.leave_file(&file.names, &Kept::NearDamage)?,
+                }
+            }
+        }
         self.users.forget_search();
         let files = std::mem::take(&mut self.files);
         self.paths_bytes = 0;

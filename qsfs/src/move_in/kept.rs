@@ -26,6 +26,10 @@ pub(super) enum Kept {
         "the kernel does not tell whether it is in use ({0}); run the command as root, or add --assume-idle"
     )]
     UnknownUse(io::Error),
+    #[error(
+        "the volume has damaged datafiles, and its copy may be in one of them; see `qsfs status`"
+    )]
+    NearDamage,
     #[error("it has appeared during the move")]
     Appeared,
     #[error("the volume has another file of that name; rename or remove one of them")]

@@ -10,7 +10,7 @@ use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
 
 /// Zeroes 512 bytes in the middle of these pieces, or half of a smaller piece, in the files of their backends.
-fn zero_sector(cluster: &ThreeLocations, is_hit: impl Fn(PieceKey) -> bool) {
+pub(crate) fn zero_sector(cluster: &ThreeLocations, is_hit: impl Fn(PieceKey) -> bool) {
     let mut hits = 0;
     for path in cluster.shell("ls a*/?/pieces/*.zdb").lines() {
         let path = cluster.path(path);
@@ -30,7 +30,7 @@ fn zero_sector(cluster: &ThreeLocations, is_hit: impl Fn(PieceKey) -> bool) {
     assert!(hits > 0);
 }
 
-fn from_all_disks(cluster: &ThreeLocations) -> String {
+pub(crate) fn from_all_disks(cluster: &ThreeLocations) -> String {
     format!(
         "--kit ~/files.kit --from ~/{}",
         cluster.agents.join(" --from ~/")
@@ -38,7 +38,7 @@ fn from_all_disks(cluster: &ThreeLocations) -> String {
 }
 
 /// Returns the files of `expected/d` that cannot be read below `dir`. All others must have the right contents.
-fn failing(cluster: &ThreeLocations, dir: &str) -> Vec<String> {
+pub(crate) fn failing(cluster: &ThreeLocations, dir: &str) -> Vec<String> {
     let fails = |name: &String| {
         let expected = fs::read(cluster.path("expected").join(name)).unwrap();
         let found = fs::read(cluster.path(dir).join(name));

@@ -6,6 +6,7 @@
 
 #![expect(clippy::unwrap_used, reason = "tests")]
 
+mod accept_loss;
 mod access;
 mod age;
 mod agents;

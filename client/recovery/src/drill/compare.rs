@@ -1,8 +1,9 @@
 //! Compares a recovered tree with the live one, which may change meanwhile.
 
+use qsfs_fs::internal::LOST_XATTR;
 use qsfs_proto::api::DrillResult;
 use qsfs_proto::clock::millis;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use std::fs::File;
 use std::io::{self, ErrorKind, Read, Seek, SeekFrom};
@@ -12,6 +13,8 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 /// The maximum number of bytes that are read from each file in the sample.
 const SAMPLE_BYTES: u64 = 1 << 20;
+/// A comparison ends after this many unreadable files, because each of them may take half a minute.
+const UNREADABLE_MAX: usize = 10;
 
 /// Why a comparison has failed. Paths are relative to the root of the volume.
 #[derive(Debug, thiserror::Error)]
@@ -34,6 +37,15 @@ pub enum ComparisonError {
         path: PathBuf,
         /// The property that differs, such as `content`.
         what: &'static str,
+    },
+    /// Several files cannot be read.
+    #[doc(hidden)]
+    #[error("{first}, and neither can {}", others.join(", "))]
+    SeveralUnreadable {
+        /// The error of the first file.
+        first: Box<Self>,
+        /// The paths of the other files.
+        others: Vec<String>,
     },
 }
 
@@ -58,9 +70,26 @@ pub struct TreeComparison {
     pub sample: usize,
 }
 
+/// The sampled files whose contents cannot be read.
+#[derive(Default)]
+struct UnreadFiles {
+    accepted: BTreeSet<PathBuf>,
+    failed: BTreeMap<PathBuf, ComparisonError>,
+}
+
 impl TreeComparison {
     /// Compares the trees, and fails at the first difference. The times in the result count from `begun`. Blocks.
     pub fn run(&self, begun: Instant) -> Result<DrillResult, ComparisonError> {
+        self.run_and_list(begun).map(|(result, _)| result)
+    }
+
+    /// Like [`Self::run`], and also returns the files that were left out because their loss was accepted.
+    #[doc(hidden)]
+    pub fn run_and_list(
+        &self,
+        begun: Instant,
+    ) -> Result<(DrillResult, BTreeSet<PathBuf>), ComparisonError> {
+        let mut unread = UnreadFiles::default();
         let mut result = DrillResult {
             compared: self.live.is_some(),
             ..DrillResult::default()
@@ -90,7 +119,7 @@ impl TreeComparison {
                 );
             } else if kind.is_file() && size > 0 {
                 if files == 0 {
-                    self.same(&path, "content", |path| read(path, 0, 1))?;
+                    self.same_contents(&path, 0, 1, &mut unread)?;
                     result.first_byte_ms = millis(begun.elapsed());
                 }
                 files += 1;
@@ -103,12 +132,47 @@ impl TreeComparison {
         }
         for (path, size) in sample {
             let offset = rand::random_range(0..size.div_ceil(SAMPLE_BYTES)) * SAMPLE_BYTES;
-            self.same(&path, "content", |path| read(path, offset, SAMPLE_BYTES))?;
+            self.same_contents(&path, offset, SAMPLE_BYTES, &mut unread)?;
         }
-        Ok(DrillResult {
-            total_ms: millis(begun.elapsed()),
-            ..result
-        })
+        result.total_ms = millis(begun.elapsed());
+        match unread.failed.pop_first() {
+            None => Ok((result, unread.accepted)),
+            Some((_, only)) if unread.failed.is_empty() => Err(only),
+            Some((_, first)) => Err(ComparisonError::SeveralUnreadable {
+                first: Box::new(first),
+                others: unread
+                    .failed
+                    .keys()
+                    .map(|path| format!("/{}", path.display()))
+                    .collect(),
+            }),
+        }
+    }
+
+    /// Compares a part of a file. A file that cannot be read is noted, so that the others are still compared.
+    fn same_contents(
+        &self,
+        path: &Path,
+        offset: u64,
+        bytes: u64,
+        unread: &mut UnreadFiles,
+    ) -> Result<(), ComparisonError> {
+        if unread.failed.len() == UNREADABLE_MAX {
+            return Ok(());
+        }
+        match self.same(path, "content", |path| read(path, offset, bytes)) {
+            Err(error @ ComparisonError::Unreadable { .. }) => {
+                if rustix::fs::lgetxattr(self.copy.join(path), LOST_XATTR, &mut [0_u8; 0][..])
+                    .is_ok()
+                {
+                    unread.accepted.insert(path.to_owned());
+                } else {
+                    unread.failed.insert(path.to_owned(), error);
+                }
+                Ok(())
+            }
+            outcome => outcome.map(drop),
+        }
     }
 
     /// Checks that the function `look` returns the same value for a path in both trees, and returns the value from the

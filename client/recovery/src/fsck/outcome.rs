@@ -18,4 +18,10 @@ pub struct FsckOutcome {
     pub unreadable_in_snapshots: Vec<UnreadableVersions>,
     /// Whether too many files are affected to look for all of them in the snapshots.
     pub snapshots_may_have_more: bool,
+    /// The files with bytes whose loss was accepted. They do not count as a problem.
+    pub accepted_files: Vec<String>,
+    /// The same for the files of snapshots.
+    pub accepted_in_snapshots: Vec<UnreadableVersions>,
+    /// The datafiles of which some chunks cannot be read.
+    pub damaged_datafiles: Vec<u64>,
 }

@@ -1,0 +1,236 @@
+//! `qsfs fsck --accept-loss`: shows the plan, and has the writer of the volume carry it out.
+
+use crate::control::call_with_progress;
+use crate::output::notice;
+use crate::scratch::ScratchVolume;
+use crate::units;
+use crate::volume_access::VolumeAccess;
+use anyhow::Context as _;
+use clap::Args;
+use qsfs_admin::{ClusterConnection, CommandError};
+use qsfs_proto::api::Intent;
+use qsfs_recovery::internal::FsckOutcome;
+use qsfs_volume::control::requests;
+use qsfs_volume::internal::{AcceptLossError, AcceptedLoss, gone_backends};
+use qsfs_zstor::id::{DatafileId, Stream};
+use std::path::{Path, PathBuf};
+
+/// The first version of the program that can read a volume with lost ranges.
+const MARKING_VERSION: [u64; 2] = [0, 10];
+
+#[derive(Debug, Args)]
+pub(super) struct AcceptArguments {
+    /// Save what is left of damaged datafiles, and give the rest up; try --repair --from first
+    #[arg(long, conflicts_with_all = ["state", "repair"])]
+    accept_loss: bool,
+    /// A lost backend that will never return, unless it was replaced; repeat this for each
+    #[arg(long, value_name = "ID", requires = "accept_loss")]
+    gone: Vec<u64>,
+    /// State directory of the last writer, if the volume is not mounted [default: as for `qsfs mount`]
+    #[arg(long, value_name = "DIR", requires = "accept_loss")]
+    state_dir: Option<PathBuf>,
+    /// Carry out the plan of --accept-loss; without this option it is only printed
+    #[arg(long, requires = "accept_loss")]
+    apply: bool,
+}
+
+fn refusal(error: &AcceptLossError) -> anyhow::Error {
+    CommandError::new(error.kind(), error.to_string()).into()
+}
+
+/// Whether metad knows of a lost journal or checkpoint that the present needs.
+async fn has_lost_names(scratch: &ScratchVolume) -> anyhow::Result<bool> {
+    let connection = ClusterConnection::without_file(scratch.context.clone())?;
+    let volume = connection.volume(&scratch.options.volume).await?;
+    let mut first = volume.head.recover_from;
+    loop {
+        let page = connection.client().lost_records(volume.id, first).await?;
+        match page.last() {
+            None => return Ok(false),
+            Some(_) if page.iter().any(|record| record.stream == Stream::Meta) => return Ok(true),
+            Some(last) => first = last.datafile.next(),
+        }
+    }
+}
+
+fn lost_names_advice(name: &str) -> String {
+    format!(
+        "a journal or checkpoint of {name} is lost. Bring backends back, or use `qsfs fsck {name} --repair --from \
+         SOURCE`. If the last writer still has its state directory, `qsfs fsck {name} --accept-loss --apply` there \
+         stores all names again. Otherwise get the files with `qsfs extract`, and copy them to a new volume"
+    )
+}
+
+/// Names the files whose loss was accepted.
+pub(super) fn lines(outcome: &FsckOutcome) -> impl Iterator<Item = String> {
+    let present = outcome
+        .accepted_files
+        .iter()
+        .map(|path| format!("accepted loss: {path}"));
+    let former = outcome.accepted_in_snapshots.iter().map(|file| {
+        let noun = if file.snapshots.len() == 1 {
+            "snapshot"
+        } else {
+            "snapshots"
+        };
+        format!(
+            "accepted loss in {noun} {}: {}",
+            file.snapshots.join(", "),
+            file.path
+        )
+    });
+    present.chain(former)
+}
+
+impl AcceptArguments {
+    pub(super) const fn is_plan(&self) -> bool {
+        self.accept_loss && !self.apply
+    }
+
+    /// Accepts the loss if that is asked for, and returns the outcome of the last `check`.
+    pub(super) async fn around(
+        &self,
+        scratch: &ScratchVolume,
+        cluster: Option<&Path>,
+        check: impl AsyncFn() -> anyhow::Result<FsckOutcome>,
+    ) -> anyhow::Result<FsckOutcome> {
+        let checking = async {
+            if !self.apply {
+                return check().await;
+            }
+            self.check_cluster(scratch).await?;
+            // What metad knows comes first, because no check can begin while a journal is lost.
+            self.accept(scratch, cluster, Vec::new()).await?;
+            let outcome = check().await?;
+            if outcome.damaged_datafiles.is_empty() {
+                return Ok(outcome);
+            }
+            self.accept(scratch, cluster, outcome.damaged_datafiles)
+                .await?;
+            check().await
+        };
+        let outcome = checking.await;
+        if outcome.is_err() && has_lost_names(scratch).await.unwrap_or(false) {
+            notice(&lost_names_advice(scratch.options.volume.as_str()));
+        }
+        outcome
+    }
+
+    /// Fails if a backend may return, or a mount is too old. Returns the ids of the backends that count as gone.
+    async fn check_cluster(&self, scratch: &ScratchVolume) -> anyhow::Result<Vec<String>> {
+        let connection = ClusterConnection::without_file(scratch.context.clone())?;
+        let name = scratch.options.volume.as_str();
+        for mount in connection.client().processes().await? {
+            let version = mount
+                .version
+                .split('.')
+                .map_while(|number| number.parse::<u64>().ok());
+            anyhow::ensure!(
+                mount.volume != name || version.take(2).ge(MARKING_VERSION),
+                "a mount of {name} has version {}, which could not read the volume afterwards; upgrade it first. \
+                 `qsfs version --all` shows where it runs",
+                mount.version
+            );
+        }
+        let mut backends = connection.client().backends().await?;
+        backends.retain(|backend| backend.intent != Intent::Retire);
+        let gone = gone_backends(&backends, &self.gone).map_err(|error| refusal(&error))?;
+        Ok(gone.iter().map(ToString::to_string).collect())
+    }
+
+    pub(super) async fn print_plan(
+        &self,
+        scratch: &ScratchVolume,
+        outcome: &FsckOutcome,
+    ) -> anyhow::Result<()> {
+        let connection = ClusterConnection::without_file(scratch.context.clone())?;
+        let volume = connection.volume(&scratch.options.volume).await?;
+        let damaged = outcome.damaged_datafiles.len();
+        if damaged == 0
+            && connection
+                .client()
+                .lost_records(volume.id, DatafileId(0))
+                .await?
+                .is_empty()
+        {
+            notice("no datafile is known to be damaged, so there is no loss to accept");
+            return Ok(());
+        }
+        for id in self.check_cluster(scratch).await? {
+            notice(&format!("backend {id} counts as gone for good"));
+        }
+        notice(&match damaged {
+            0 => "would store the damaged datafiles of the present anew, which loses no file contents".to_owned(),
+            _ => format!(
+                "would copy what is left of {damaged} datafiles, from the backends and the writer's cache, and give \
+                 up the unreadable parts of the files above. Reading these parts keeps failing, and `--repair --from \
+                 SOURCE` cannot heal them afterwards"
+            ),
+        });
+        notice(
+            "all snapshots stay. Retained states keep their damage, but the status stops reporting it",
+        );
+        notice("run this again with --apply, on the machine of the writer, to carry it out");
+        Ok(())
+    }
+
+    /// Returns what the writer on this machine has done, or becomes the writer.
+    async fn ask_writer(
+        &self,
+        access: &VolumeAccess,
+        cluster: Option<&Path>,
+        found: Vec<u64>,
+    ) -> anyhow::Result<AcceptedLoss> {
+        let name = access.name();
+        let Some(mount) = access.mount(cluster).await? else {
+            let accepting = access.session(cluster, false, async |session| {
+                session.accept_loss(&found, &self.gone, &|_| {}).await
+            });
+            let accepted = Box::pin(accepting).await.with_context(|| {
+                format!("only the writer of {name} can accept a loss; if it runs elsewhere, run this there")
+            })?;
+            return accepted.map_err(|error| refusal(&error));
+        };
+        let report = mount.call(requests::Report).await?;
+        anyhow::ensure!(
+            !report.read_only || report.shared.is_some(),
+            "{name} is mounted read-only here; run this on the machine of its writer, or unmount it if it has none"
+        );
+        Ok(call_with_progress(
+            "saving",
+            &mount,
+            requests::AcceptLoss {
+                found,
+                gone: self.gone.clone(),
+            },
+        )
+        .await?)
+    }
+
+    async fn accept(
+        &self,
+        scratch: &ScratchVolume,
+        cluster: Option<&Path>,
+        found: Vec<u64>,
+    ) -> anyhow::Result<()> {
+        let access = VolumeAccess::new(
+            scratch.options.volume.as_str(),
+            Some(scratch.kit.clone()),
+            self.state_dir.clone(),
+        );
+        let accepted = self.ask_writer(&access, cluster, found).await?;
+        if accepted.saved_bytes + accepted.lost_bytes > 0 {
+            let saved = units::bytes(accepted.saved_bytes);
+            notice(&format!(
+                "saved {saved}, and gave up {}",
+                units::bytes(accepted.lost_bytes)
+            ));
+        }
+        if let count @ 1.. = accepted.retained_datafiles {
+            notice(&format!(
+                "retained states keep {count} damaged datafiles until they expire"
+            ));
+        }
+        Ok(())
+    }
+}

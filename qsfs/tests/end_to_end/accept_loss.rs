@@ -1,0 +1,269 @@
+//! Life with a damaged datafile, and the acceptance of its loss.
+
+use crate::bad_sectors::{failing, from_all_disks, zero_sector};
+use crate::filled_cluster::assert_has;
+use crate::harness::patient_three_locations;
+use qsfs_jepsen_tests::losses::{Backends, ThreeLocations};
+use qsfs_jepsen_tests::wait::{holds, wait_for};
+use qsfs_zstor::codec::Stripe;
+use qsfs_zstor::record::EncodingRecord;
+use serde_json::{Value, json};
+use std::fs::{self, File};
+use std::os::unix::fs::FileExt;
+
+const KIT: &str = "--kit ~/files.kit";
+const PAGE_BYTES: usize = 4_096;
+
+/// Pushes 40 files in one datafile of 2+1 shards, which a snapshot and a retained state have too. The first shard
+/// gets a bad sector.
+fn with_bad_sector() -> Option<(ThreeLocations, EncodingRecord, Stripe)> {
+    let mut cluster = patient_three_locations()?;
+    cluster.run("volume set files --policy 2+1 --apply").ok();
+    cluster.run("umount ~/mnt").ok();
+    cluster.kill("client");
+    cluster.mount();
+    cluster.shell("mkdir expected/d; for n in $(seq 10 49); do head -c 150000 /dev/urandom > expected/d/$n; done");
+    cluster.shell("cp -r expected/d mnt/");
+    cluster.run("snapshot create ~/mnt kept").ok();
+    cluster.run("sync ~/mnt").ok();
+    let (record, stripe) = Backends::of(&cluster).largest_data();
+    // Retention would report the release of the only datafile as an unusual change.
+    cluster.shell("seq 5000000 > mnt/large");
+    cluster.run("sync ~/mnt").ok();
+    cluster.run("cache evict --all ~/mnt").ok();
+    cluster.run("volume set files --retain 1d").ok();
+    wait_for("a retained state", || {
+        let output = cluster.run("fsck files --state 1");
+        holds(output.code == 0, output.stderr)
+    });
+    zero_sector(&cluster, |key| key == stripe.piece_key(0, 2));
+    Some((cluster, record, stripe))
+}
+
+fn check(cluster: &mut ThreeLocations, options: &str, code: i32) -> Value {
+    let output = cluster
+        .run(&format!("fsck files {KIT} --json {options}"))
+        .code_is(code);
+    serde_json::from_str::<Value>(&output.stdout).unwrap()["fsck"].take()
+}
+
+fn wait_for_damage(cluster: &mut ThreeLocations) {
+    wait_for("the finding", || {
+        let status = cluster.run("status").stdout;
+        holds(status.contains("--accept-loss"), status)
+    });
+}
+
+/// Counts the pages of these files that give an I/O error. All other pages must have the right contents.
+fn lost_pages(cluster: &ThreeLocations, dir: &str, names: &[String]) -> usize {
+    let mut lost = 0;
+    for name in names {
+        let file = File::open(cluster.path(dir).join(name)).unwrap();
+        let expected = fs::read(cluster.path("expected").join(name)).unwrap();
+        for (offset, page) in (0..).step_by(PAGE_BYTES).zip(expected.chunks(PAGE_BYTES)) {
+            let mut found = vec![0; page.len()];
+            match file.read_exact_at(&mut found, offset) {
+                Ok(()) => assert!(found == page, "{name} at {offset}"),
+                Err(error) => {
+                    assert_eq!(error.raw_os_error(), Some(libc::EIO));
+                    lost += 1;
+                }
+            }
+        }
+    }
+    lost
+}
+
+/// After a dead disk and a bad sector, the status stayed critical for as long as a snapshot had the datafile.
+#[test]
+fn an_accepted_loss_keeps_failing_and_everything_else_is_whole_again() {
+    let Some((mut cluster, record, _)) = with_bad_sector() else {
+        return;
+    };
+    let dead = record.shards[2].backend.0;
+    let index = usize::try_from(dead - 1).unwrap();
+    let agent = cluster.agents[index / 2].clone();
+    cluster.kill(&agent);
+    cluster.shell(&format!("rm -r {agent}/{}", ["a", "b"][index % 2]));
+    cluster.spawn(&agent, &format!("agent serve --data ~/{agent}/data"));
+    let admin = "--local-admin=~/m0";
+    wait_for("the disk to be down", || {
+        let output = cluster.run(&format!("{admin} backend give-up {dead} --apply"));
+        holds(output.code == 0, output.stderr)
+    });
+    wait_for_damage(&mut cluster);
+
+    let refused = cluster.run("fsck files --accept-loss --apply").code_is(14);
+    assert_has(&refused.stderr, &[&format!("--gone {dead}")]);
+    let accept = format!("--accept-loss --gone {dead}");
+    let plan = check(&mut cluster, &accept, 0);
+    let lost: Vec<String> = serde_json::from_value(plan["unreadable_files"].clone()).unwrap();
+    assert!((1..=2).contains(&lost.len()), "{plan}");
+    check(&mut cluster, "", 14);
+
+    cluster.wait_status("the other rebuilds", |status| {
+        status["volumes"][0]["below_policy"] == 1
+    });
+    for _ in 0..2 {
+        let report = check(&mut cluster, &format!("{accept} --apply"), 0);
+        assert_eq!(report["accepted_files"], json!(lost));
+        assert_eq!(
+            report["accepted_in_snapshots"],
+            plan["unreadable_in_snapshots"]
+        );
+    }
+    cluster
+        .run(&format!("{admin} backend retire {dead} --apply"))
+        .ok();
+    wait_for("the status to be ok", || {
+        let status = cluster.run("status").stdout;
+        holds(status.starts_with("ok"), status)
+    });
+    cluster.run("sync ~/mnt").ok();
+    assert_has(&cluster.run("drill files").ok().stderr, &[&lost[0]]);
+    assert_has(
+        &cluster.run("cache warm ~/mnt/d").code_is(14).stderr,
+        &["are lost"],
+    );
+    // The retained state has lost nothing more.
+    assert_eq!(
+        check(&mut cluster, "--state 1", 14)["unreadable_files"],
+        json!(lost)
+    );
+
+    cluster.shell("mkdir usb");
+    cluster.run("mirror files ~/usb").ok();
+    for (from, to) in [
+        (from_all_disks(&cluster), "disks"),
+        (format!("{KIT} --from ~/usb"), "mirrored"),
+    ] {
+        cluster
+            .run(&format!("extract {from} --to ~/{to}"))
+            .code_is(14);
+        assert_eq!(failing(&cluster, to), lost);
+    }
+    cluster.destroy("client");
+    cluster.mount();
+    assert_eq!(failing(&cluster, "mnt"), lost);
+    let pages = lost_pages(&cluster, "mnt", &lost);
+    assert!((16..=35).contains(&pages), "{pages}");
+    for name in &lost {
+        cluster.shell(&format!(
+            "dd if=expected/{name} of=mnt/{name} bs=1M conv=notrunc"
+        ));
+    }
+    assert_eq!(failing(&cluster, "mnt"), [""; 0]);
+    assert_eq!(lost_pages(&cluster, "mnt/.snapshots/kept", &lost), pages);
+    cluster.run("sync ~/mnt").ok();
+    assert_eq!(check(&mut cluster, "", 0)["accepted_files"], json!([]));
+}
+
+/// One damaged datafile kept `sync`, `move` and `key reencrypt` waiting, and kept its neighbours out of the cache.
+#[test]
+fn every_job_does_the_rest_and_says_what_it_left_out() {
+    let Some((mut cluster, record, stripe)) = with_bad_sector() else {
+        return;
+    };
+    Backends::of(&cluster).delete(&record, stripe.piece_key(2, 2));
+    let lost = failing(&cluster, "mnt");
+    wait_for_damage(&mut cluster);
+    let next = "qsfs fsck files";
+    assert_has(&cluster.run("sync ~/mnt").code_is(14).stderr, &[next]);
+    assert_has(&cluster.run("drill files").code_is(3).stdout, &[&lost[0]]);
+    cluster
+        .run("cache warm ~/mnt/d")
+        .fails_naming(&["are not local"]);
+    let intact: Vec<_> = (10..50)
+        .map(|number| format!("d/{number}"))
+        .filter(|name| !lost.contains(name))
+        .collect();
+    for name in &intact {
+        wait_for("the intact file to leave the damaged datafile", || {
+            let info = cluster.run(&format!("info ~/mnt/{name}")).ok().stdout;
+            holds(
+                !info.contains(&format!("datafile {}:", record.datafile.0)),
+                info,
+            )
+        });
+    }
+
+    cluster.shell("mkdir source && echo new > source/file");
+    cluster.run("move ~/source ~/mnt/moved").ok();
+    cluster.shell("test ! -e source/file && grep new mnt/moved/file");
+    assert_has(
+        &cluster.run("snapshot diff files kept").ok().stdout,
+        &["moved"],
+    );
+    cluster
+        .run("key rotate files --new-kit ~/new.kit --apply")
+        .ok();
+    cluster.run("key reencrypt files").fails_naming(&[
+        "all other data has the newest key",
+        "1 unreadable",
+        next,
+    ]);
+    let admin = "--local-admin=~/m0";
+    let backend = record.shards[1].backend.0;
+    cluster
+        .run(&format!(
+            "{admin} backend drain {backend} --apply --wait 1s"
+        ))
+        .fails_naming(&[next]);
+    cluster
+        .run(&format!("{admin} volume set files --policy 1+2 --apply"))
+        .ok();
+    wait_for("the re-encoding", || {
+        let info = cluster.run("info ~/mnt/moved/file").ok().stdout;
+        holds(info.contains("committed at 1+2"), info)
+    });
+    let index = usize::try_from(backend - 1).unwrap();
+    cluster.wait_status("the drain", |status| {
+        status["backends"][index]["shards"] == 1
+    });
+
+    // Without a mount, the commands become the writer.
+    cluster.run("umount ~/mnt").ok();
+    cluster.kill("client");
+    let unmounted = "--kit ~/new.kit --state-dir ~/client --apply";
+    cluster
+        .run(&format!("snapshot restore files kept {unmounted}"))
+        .ok();
+    let accepted = cluster
+        .run(&format!("fsck files --accept-loss {unmounted}"))
+        .ok();
+    assert_has(&accepted.stdout, &[&format!("accepted loss: {}", lost[0])]);
+    cluster.wait_status("the finding to end", |status| {
+        status["volumes"][0]["unreadable"] == 0
+    });
+    cluster
+        .run(&format!("{admin} volume rollback files 1 --apply"))
+        .ok();
+    wait_for_damage(&mut cluster);
+}
+
+/// A lost journal stopped `fsck` without any advice.
+#[test]
+fn the_state_directory_of_the_last_writer_makes_up_for_a_lost_journal() {
+    let Some(mut cluster) = patient_three_locations() else {
+        return;
+    };
+    cluster.change_files();
+    let journal = Backends::of(&cluster).volume.head.datafile;
+    cluster.change_files();
+    cluster.run("umount ~/mnt").ok();
+    cluster.kill("client");
+    zero_sector(&cluster, |key| key.datafile == journal);
+    cluster.run("scrub start").ok();
+    wait_for_damage(&mut cluster);
+    cluster
+        .run(&format!("fsck files {KIT}"))
+        .fails_naming(&["a journal or checkpoint of files is lost"]);
+    // The check that follows may still find rebuilds to wait for.
+    cluster.run(&format!(
+        "fsck files {KIT} --accept-loss --apply --state-dir ~/client"
+    ));
+    cluster.wait_until_healed();
+    cluster.shell("rm -r client");
+    cluster.mount();
+    cluster.check_files();
+}
