@@ -9,6 +9,7 @@ mod followers;
 mod forks;
 mod inventory;
 mod last_copies;
+mod names;
 mod offline;
 mod read_cache;
 mod restored;

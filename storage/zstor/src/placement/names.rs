@@ -147,9 +147,13 @@ mod tests {
             let disks = || all.iter().filter(|disk| lost >> disk.backend.0 & 1 == 1);
             let locations = BTreeSet::from_iter(disks().map(|disk| &disk.location));
             let nodes = BTreeSet::from_iter(disks().map(|disk| (&disk.location, &disk.node)));
+            let others = || all.iter().filter(|disk| lost >> disk.backend.0 & 1 == 0);
+            let are_whole_locations = others().all(|disk| !locations.contains(&disk.location));
+            let are_whole_nodes =
+                others().all(|disk| !nodes.contains(&(&disk.location, &disk.node)));
             let is_allowed = disks().count() <= policy.geometry.parity()
-                || locations.len() <= policy.survive_locations as usize
-                || nodes.len() <= policy.survive_nodes as usize;
+                || (are_whole_locations && locations.len() <= policy.survive_locations as usize)
+                || (are_whole_nodes && nodes.len() <= policy.survive_nodes as usize);
             if is_allowed && left(lost) <= needed {
                 return NamesMargin::None;
             }
