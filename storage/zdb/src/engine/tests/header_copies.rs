@@ -173,11 +173,13 @@ fn a_lost_block_leaves_one_of_two_copies_of_a_journal() {
     let value = |journal: u8| vec![journal; 300 + 450 * usize::from(journal)];
     let media = SimMedia::new();
     let (_engine, namespace) = opened(&media);
+    // Maintenance writes the manifest, which has the salt of the first block.
+    namespace.compact_now().unwrap();
     for journal in 0..12 {
         set(&namespace, &key(journal, 0), &value(journal)).unwrap();
         if journal % 2 == 1 {
             // These two copies become neighbours only through the compaction.
-            set(&namespace, b"garbage", &vec![1; 50_000]).unwrap();
+            set(&namespace, b"garbage", &vec![journal; 50_000]).unwrap();
         }
         set(&namespace, &key(journal, 2), &value(journal)).unwrap();
     }
