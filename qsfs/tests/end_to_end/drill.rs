@@ -23,7 +23,11 @@ fn a_drill_finds_what_only_the_live_mount_still_has() {
         &cluster.run("status --all").ok().stdout,
         &["drill", "passed"],
     );
-    // This moves the files to the read cache. From a whole datafile, the writer would store the lost shards again.
+    // A writer would heal the loss from its cache while the drill runs.
+    cluster.run("umount ~/mnt").ok();
+    cluster
+        .run("mount files ~/mnt --kit ~/files.kit -o ro")
+        .ok();
     cluster.check_files();
     let backends = Backends::of(&cluster);
     let (record, stripe) = backends.newest_data();
@@ -37,6 +41,8 @@ fn a_drill_finds_what_only_the_live_mount_still_has() {
         cluster.shell("find admin -path '*/scratch/*'; grep $PWD/admin /proc/mounts || true"),
         ""
     );
+    cluster.shell("diff -r expected mnt");
+    cluster.run("umount ~/mnt").ok();
 }
 
 #[test]
