@@ -74,6 +74,8 @@ page mirror 's3://my-bucket/qsfs --credentials bucket.env' /mnt/usb/qsfs '--to r
   '2026-12-20T14:00 --to then 2025/wedding' '"$(date --utc +%FT%T)" --to mirrored-then 2025' /mnt/old m/then \
   'qsfs extract --kit old-photos.kit' 'qsfs umount m/then; qsfs extract --kit photos.kit' \
   '--to /mnt/photos' '--to /mnt/photos/again inbox' /var/lib/qsfs-mirror/photos/cluster.toml 'copier.toml --name copier'
+# Nothing is damaged here. `lost_shards.rs` and `accept_loss.rs` take these steps after a loss.
+page damage /media/usb/mirror /mnt/usb/qsfs 'qsfs backend retire' :
 page repairs parents loc2 'limit home' 'limit loc1'
 qsfs --local-admin heal limit loc1 off
 # The page `storage` below changes the address of an agent, and `moved_cluster.rs` that of a metadata node.
