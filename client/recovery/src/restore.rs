@@ -1,7 +1,7 @@
 //! Gives the cluster back the datafiles that it cannot read, from mirrors and from disks that it no longer uses.
 //!
 //! ```text
-//! lost record -> its object, chunk by chunk from any copy -> shards with the hashes of the record -> offer to the agents
+//! lost record -> its object, chunk by chunk from any copy -> shards with the hashes of the record -> offers
 //! ```
 //!
 //! No record changes its contents, so snapshots and retained states are healed too. No session is needed, because the
