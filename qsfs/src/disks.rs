@@ -272,6 +272,7 @@ impl OpenDisks {
             },
             mirrors: &self.set,
             scratch: &self.scratch,
+            rests: None,
         }
     }
 

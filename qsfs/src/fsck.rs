@@ -50,8 +50,12 @@ fn parse_percent(text: &str) -> Result<f64, ParseError> {
 pub(crate) async fn run(arguments: &FsckArguments, cluster: Option<&Path>) -> anyhow::Result<()> {
     let scratch = ScratchVolume::prepare(&arguments.volume, cluster).await?;
     let check_once = async || Box::pin(check(arguments, &scratch)).await;
-    let checking = arguments.accept.around(&scratch, cluster, async || {
-        Box::pin(arguments.restore.around(&scratch, &check_once)).await
+    let rests = arguments
+        .accept
+        .dir_for_copies(&scratch, arguments.restore.has_sources())?;
+    let rests = rests.as_deref();
+    let checking = arguments.accept.around(&scratch, cluster, rests, async || {
+        Box::pin(arguments.restore.around(&scratch, rests, &check_once)).await
     });
     let outcome = until_interrupted(Box::pin(checking)).await??;
     if arguments.json {
@@ -60,7 +64,10 @@ pub(crate) async fn run(arguments: &FsckArguments, cluster: Option<&Path>) -> an
         print(&render(&outcome))?
     }
     if arguments.accept.is_plan() {
-        return arguments.accept.print_plan(&scratch, &outcome).await;
+        return arguments.accept.print_plan(&scratch, &outcome, rests).await;
+    }
+    if outcome.report.problems.is_empty() && !arguments.repair {
+        arguments.accept.mention_retained_losses(&scratch).await;
     }
     Ok(verdict(&outcome, arguments.repair)?)
 }
@@ -104,7 +111,7 @@ fn verdict(outcome: &FsckOutcome, repair: bool) -> Result<(), CommandError> {
         (
             ErrorKind::DataUnavailable,
             "some data cannot be read; bring backends back, or run this again with `--repair --from SOURCE` for a \
-             mirror or an old disk. Without either, `--accept-loss` saves what is left",
+             mirror or an old disk. If that is not enough, add `--accept-loss`, which saves what is left",
         )
     } else if report.problems.is_empty()
         && outcome

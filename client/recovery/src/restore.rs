@@ -21,7 +21,7 @@ use qsfs_proto::tls::{TlsError, client_config};
 use qsfs_shards::{PieceFault, ShardClients, StripeHealth};
 use qsfs_volume::backends::{Backends, ZdbConnector};
 use qsfs_volume::cluster::Cluster;
-use qsfs_volume::internal::{LostShards, StoreAgainError};
+use qsfs_volume::internal::{LostShards, ReproducedStripe, StoreAgainError};
 use qsfs_volume::kit::RecoveryKit;
 use qsfs_volume::push::COMMIT_DEADLINE;
 use qsfs_volume::push::transfer::TransferError;
@@ -47,10 +47,14 @@ pub enum RestoreError {
     #[error("the given mirrors and disks do not have it")]
     NoCopy,
     /// All sources lack the same chunk.
-    #[error("the given mirrors and disks do not have its lost part")]
+    #[error(
+        "all its copies lack the same part; add --accept-loss to this command to save the rest"
+    )]
     NoChunk,
     /// The hashes of the record are unknown, or are those of another encryption.
-    #[error("its copy cannot be verified; `qsfs extract` can still read its files from there")]
+    #[error(
+        "its copy cannot be verified; add --accept-loss to this command to store its contents anew"
+    )]
     OtherHashes,
     /// No shard is lost for good.
     #[error(
@@ -81,6 +85,11 @@ pub enum RestoreError {
 }
 
 impl RestoreError {
+    /// Whether the sources have given all that they have.
+    const fn is_final(&self) -> bool {
+        matches!(self, Self::NoCopy | Self::NoChunk | Self::OtherHashes)
+    }
+
     /// Whether the next datafile will probably fail in the same way, perhaps after minutes.
     const fn is_general(&self) -> bool {
         match self {
@@ -119,6 +128,8 @@ pub struct OutsideCopies<'a> {
     pub mirrors: &'a MirrorSet,
     /// A private directory, for a datafile that does not fit into the memory.
     pub scratch: &'a Path,
+    /// A directory that gets the objects that cannot be restored, for the acceptance of their loss.
+    pub rests: Option<&'a Path>,
 }
 
 /// Restores the lost datafiles of one volume.
@@ -176,7 +187,10 @@ impl<'a> DatafileRestorer<'a> {
                 }
                 Err(error) => {
                     failures += usize::from(error.is_general());
-                    if failures == FAILURES_MAX {
+                    // Nothing must be given up that another attempt could restore.
+                    if failures == FAILURES_MAX
+                        || (self.copies.rests.is_some() && !error.is_final())
+                    {
                         return Err(error);
                     }
                     report.restored.remove(&id.0);
@@ -255,6 +269,26 @@ impl<'a> DatafileRestorer<'a> {
         Ok(lost)
     }
 
+    async fn reproduce(&self, record: &EncodingRecord) -> Result<ReproducedStripe, RestoreError> {
+        let versions = object::gather(&self.copies, &self.clients, record).await?;
+        let rest = self
+            .copies
+            .rests
+            .map(|dir| dir.join(record.datafile.0.to_string()));
+        if let Some(path) = &rest {
+            versions[0].save(path).map_err(TransferError::Spool)?;
+        }
+        let stripes = versions
+            .into_iter()
+            .map(|object| object.into_stripe(record));
+        let stripe = stripes.reduce(|best, next| best.or_else(|error| next.or(Err(error))));
+        let stripe = stripe.ok_or(RestoreError::NoCopy)??;
+        if let Some(path) = &rest {
+            std::fs::remove_file(path).map_err(TransferError::Spool)?;
+        }
+        Ok(stripe)
+    }
+
     /// Returns false if the datafile has been repaired or released meanwhile.
     async fn restore(&self, datafile: DatafileId) -> Result<bool, RestoreError> {
         let volume = self.copies.kit.volume_id;
@@ -265,8 +299,13 @@ impl<'a> DatafileRestorer<'a> {
         let Some(record) = unreadable().await? else {
             return Ok(false);
         };
-        if self.shards.can_store(&record).await? {
-            let stripe = object::gather(&self.copies, &self.clients, &record).await?;
+        let is_wanted = match self.shards.can_store(&record).await {
+            // The sources may still have its contents.
+            Err(StoreAgainError::UnknownHashes) => true,
+            answer => answer?,
+        };
+        if is_wanted {
+            let stripe = self.reproduce(&record).await?;
             self.shards.store(record, stripe).await?;
         }
         match unreadable().await? {

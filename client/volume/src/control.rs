@@ -145,10 +145,8 @@ pub enum Request {
     /// Save what is left of damaged datafiles, and mark the rest as lost.
     #[doc(hidden)]
     AcceptLoss {
-        /// Damaged datafiles that metad may not know of.
-        found: Vec<u64>,
-        /// Lost backends that will not return.
-        gone: Vec<u64>,
+        /// What may be given up.
+        consent: crate::session::accept_loss::LossConsent,
     },
 }
 

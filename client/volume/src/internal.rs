@@ -6,7 +6,7 @@ pub use crate::control::watch::{WatchedChange, WatchedPath, WatchedPaths};
 pub use crate::link_probe::{Direction, PINGS_DEADLINE, rate, round_trip, transfer_time};
 pub use crate::push::lost_shards::{LostShards, StoreAgainError};
 pub use crate::push::reproduce::ReproducedStripe;
-pub use crate::session::accept_loss::{AcceptLossError, AcceptedLoss, gone_backends};
+pub use crate::session::accept_loss::{AcceptLossError, AcceptedLoss, LossConsent, gone_backends};
 pub use crate::session::role::main_home::{HomeMountKind, HomeRule};
 pub use crate::session::sync::ALLOW_DEGRADED_ADVICE;
 pub use crate::store::ids::is_unique;

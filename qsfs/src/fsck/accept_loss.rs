@@ -1,17 +1,20 @@
 //! `qsfs fsck --accept-loss`: shows the plan, and has the writer of the volume carry it out.
 
 use crate::control::call_with_progress;
-use crate::output::notice;
+use crate::output::{notice, printable};
 use crate::scratch::ScratchVolume;
 use crate::units;
 use crate::volume_access::VolumeAccess;
 use anyhow::Context as _;
 use clap::Args;
 use qsfs_admin::{ClusterConnection, CommandError};
+use qsfs_proto::ErrorKind;
 use qsfs_proto::api::Intent;
 use qsfs_recovery::internal::FsckOutcome;
 use qsfs_volume::control::requests;
-use qsfs_volume::internal::{AcceptLossError, AcceptedLoss, gone_backends};
+use qsfs_volume::internal::{AcceptLossError, AcceptedLoss, LossConsent, gone_backends};
+use qsfs_volume::state::ClientFile;
+use qsfs_volume::store::layout::StateDir;
 use qsfs_zstor::id::{DatafileId, Stream};
 use std::path::{Path, PathBuf};
 
@@ -20,8 +23,8 @@ const MARKING_VERSION: [u64; 2] = [0, 10];
 
 #[derive(Debug, Args)]
 pub(super) struct AcceptArguments {
-    /// Save what is left of damaged datafiles, and give the rest up; try --repair --from first
-    #[arg(long, conflicts_with_all = ["state", "repair"])]
+    /// Save what is left of damaged datafiles, and give the rest up. With --repair --from, those sources help
+    #[arg(long, conflicts_with = "state")]
     accept_loss: bool,
     /// A lost backend that will never return, unless it was replaced; repeat this for each
     #[arg(long, value_name = "ID", requires = "accept_loss")]
@@ -29,6 +32,9 @@ pub(super) struct AcceptArguments {
     /// State directory of the last writer, if the volume is not mounted [default: as for `qsfs mount`]
     #[arg(long, value_name = "DIR", requires = "accept_loss")]
     state_dir: Option<PathBuf>,
+    /// Accept the loss without the mirrors of the volume, or without the state directory of its last writer
+    #[arg(long, requires = "accept_loss")]
+    without_copies: bool,
     /// Carry out the plan of --accept-loss; without this option it is only printed
     #[arg(long, requires = "accept_loss")]
     apply: bool,
@@ -36,6 +42,21 @@ pub(super) struct AcceptArguments {
 
 fn refusal(error: &AcceptLossError) -> anyhow::Error {
     CommandError::new(error.kind(), error.to_string()).into()
+}
+
+fn unused_copy(advice: &str) -> anyhow::Error {
+    let text = format!("{advice}. If that copy is gone for good, add --without-copies");
+    CommandError::new(ErrorKind::DataUnavailable, text).into()
+}
+
+async fn has_lost_records(scratch: &ScratchVolume) -> anyhow::Result<bool> {
+    let connection = ClusterConnection::without_file(scratch.context.clone())?;
+    let volume = connection.volume(&scratch.options.volume).await?;
+    Ok(!connection
+        .client()
+        .lost_records(volume.id, DatafileId(0))
+        .await?
+        .is_empty())
 }
 
 /// Whether metad knows of a lost journal or checkpoint that the present needs.
@@ -57,7 +78,7 @@ fn lost_names_advice(name: &str) -> String {
     format!(
         "a journal or checkpoint of {name} is lost. Bring backends back, or use `qsfs fsck {name} --repair --from \
          SOURCE`. If the last writer still has its state directory, `qsfs fsck {name} --accept-loss --apply` there \
-         stores all names again. Otherwise get the files with `qsfs extract`, and copy them to a new volume"
+         stores all names again, and gives nothing up. Otherwise copy the files to a new volume with `qsfs extract`"
     )
 }
 
@@ -87,11 +108,83 @@ impl AcceptArguments {
         self.accept_loss && !self.apply
     }
 
+    /// Makes the directory through which the writer gets what other sources have of the damaged datafiles.
+    pub(super) fn dir_for_copies(
+        &self,
+        scratch: &ScratchVolume,
+        has_sources: bool,
+    ) -> anyhow::Result<Option<PathBuf>> {
+        if !(self.accept_loss && has_sources) {
+            return Ok(None);
+        }
+        let dir = std::path::absolute(scratch.dir.path().join("copies"))?;
+        std::fs::create_dir(&dir).with_context(|| format!("creating {}", dir.display()))?;
+        Ok(Some(dir))
+    }
+
+    /// Explains a critical status beside a check that has found nothing.
+    pub(super) async fn mention_retained_losses(&self, scratch: &ScratchVolume) {
+        if !self.apply && has_lost_records(scratch).await.unwrap_or(false) {
+            notice(
+                "other states of the volume have lost data, and `--state N` names their files. `--repair --from \
+                 SOURCE` heals them, and `--accept-loss` ends the finding",
+            );
+        }
+    }
+
+    /// Fails if the volume has a mirror, and no source was given.
+    async fn check_mirrors(
+        &self,
+        scratch: &ScratchVolume,
+        copies: Option<&Path>,
+    ) -> anyhow::Result<()> {
+        if self.without_copies || copies.is_some() {
+            return Ok(());
+        }
+        let connection = ClusterConnection::without_file(scratch.context.clone())?;
+        let name = scratch.options.volume.as_str();
+        let volumes = connection.client().status().await?.volumes;
+        let mut mirrors = volumes
+            .iter()
+            .filter(|volume| volume.name == name)
+            .flat_map(|volume| &volume.mirrors);
+        mirrors.next().map_or(Ok(()), |mirror| {
+            Err(unused_copy(&format!(
+                "the mirror {} may have the missing data. Add it with `--repair --from`",
+                printable(&mirror.target)
+            )))
+        })
+    }
+
+    /// Fails if the command would become the writer without the cache of the last one.
+    async fn check_state_dir(&self, scratch: &ScratchVolume) -> anyhow::Result<()> {
+        let name = &scratch.options.volume;
+        let volume = ClusterConnection::without_file(scratch.context.clone())?
+            .volume(name)
+            .await?;
+        let dir = match &self.state_dir {
+            Some(dir) => dir.clone(),
+            None => crate::volume::rename::follow(&scratch.context, name).await?,
+        };
+        if self.without_copies
+            || ClientFile::load(&StateDir::new(&dir))?
+                .is_some_and(|file| file.epoch() == volume.epoch)
+        {
+            return Ok(());
+        }
+        Err(unused_copy(&format!(
+            "the last writer of {name} may have the missing data, and {} is not its state directory. Run this on its \
+             machine, with --state-dir if it is not mounted",
+            dir.display()
+        )))
+    }
+
     /// Accepts the loss if that is asked for, and returns the outcome of the last `check`.
     pub(super) async fn around(
         &self,
         scratch: &ScratchVolume,
         cluster: Option<&Path>,
+        copies: Option<&Path>,
         check: impl AsyncFn() -> anyhow::Result<FsckOutcome>,
     ) -> anyhow::Result<FsckOutcome> {
         let checking = async {
@@ -99,14 +192,32 @@ impl AcceptArguments {
                 return check().await;
             }
             self.check_cluster(scratch).await?;
-            // What metad knows comes first, because no check can begin while a journal is lost.
-            self.accept(scratch, cluster, Vec::new()).await?;
-            let outcome = check().await?;
-            if outcome.damaged_datafiles.is_empty() {
+            let mut consent = LossConsent {
+                damaged: None,
+                gone: self.gone.clone(),
+                copies: copies.map(Path::to_owned),
+            };
+            let mut outcome = check().await;
+            if outcome.is_err() && has_lost_names(scratch).await? {
+                self.accept(scratch, cluster, &consent).await?;
+                outcome = check().await;
+                // No plan could name the files while the journal was lost.
+                if outcome
+                    .as_ref()
+                    .is_ok_and(|outcome| !outcome.damaged_datafiles.is_empty())
+                {
+                    notice("the names are stored again, and nothing was given up yet");
+                    return outcome;
+                }
+            }
+            let outcome = outcome?;
+            if !outcome.damaged_datafiles.is_empty() {
+                self.check_mirrors(scratch, copies).await?;
+            } else if !has_lost_records(scratch).await? {
                 return Ok(outcome);
             }
-            self.accept(scratch, cluster, outcome.damaged_datafiles)
-                .await?;
+            consent.damaged = Some(outcome.damaged_datafiles);
+            self.accept(scratch, cluster, &consent).await?;
             check().await
         };
         let outcome = checking.await;
@@ -142,29 +253,25 @@ impl AcceptArguments {
         &self,
         scratch: &ScratchVolume,
         outcome: &FsckOutcome,
+        copies: Option<&Path>,
     ) -> anyhow::Result<()> {
-        let connection = ClusterConnection::without_file(scratch.context.clone())?;
-        let volume = connection.volume(&scratch.options.volume).await?;
         let damaged = outcome.damaged_datafiles.len();
-        if damaged == 0
-            && connection
-                .client()
-                .lost_records(volume.id, DatafileId(0))
-                .await?
-                .is_empty()
-        {
+        if damaged == 0 && !has_lost_records(scratch).await? {
             notice("no datafile is known to be damaged, so there is no loss to accept");
             return Ok(());
         }
         for id in self.check_cluster(scratch).await? {
             notice(&format!("backend {id} counts as gone for good"));
         }
+        if damaged > 0 {
+            self.check_mirrors(scratch, copies).await?;
+        }
         notice(&match damaged {
             0 => "would store the damaged datafiles of the present anew, which loses no file contents".to_owned(),
             _ => format!(
-                "would copy what is left of {damaged} datafiles, from the backends and the writer's cache, and give \
-                 up the unreadable parts of the files above. Reading these parts keeps failing, and `--repair --from \
-                 SOURCE` cannot heal them afterwards"
+                "would copy what is left of {damaged} datafiles, from the backends, the writer's cache and any given \
+                 sources, and give up what the files above still lack then. Reading these parts keeps failing, and \
+                 `--repair --from SOURCE` cannot heal them afterwards"
             ),
         });
         notice(
@@ -177,14 +284,16 @@ impl AcceptArguments {
     /// Returns what the writer on this machine has done, or becomes the writer.
     async fn ask_writer(
         &self,
+        scratch: &ScratchVolume,
         access: &VolumeAccess,
         cluster: Option<&Path>,
-        found: Vec<u64>,
+        consent: &LossConsent,
     ) -> anyhow::Result<AcceptedLoss> {
         let name = access.name();
         let Some(mount) = access.mount(cluster).await? else {
+            self.check_state_dir(scratch).await?;
             let accepting = access.session(cluster, false, async |session| {
-                session.accept_loss(&found, &self.gone, &|_| {}).await
+                session.accept_loss(consent, &|_| {}).await
             });
             let accepted = Box::pin(accepting).await.with_context(|| {
                 format!("only the writer of {name} can accept a loss; if it runs elsewhere, run this there")
@@ -200,8 +309,7 @@ impl AcceptArguments {
             "saving",
             &mount,
             requests::AcceptLoss {
-                found,
-                gone: self.gone.clone(),
+                consent: consent.clone(),
             },
         )
         .await?)
@@ -211,14 +319,14 @@ impl AcceptArguments {
         &self,
         scratch: &ScratchVolume,
         cluster: Option<&Path>,
-        found: Vec<u64>,
+        consent: &LossConsent,
     ) -> anyhow::Result<()> {
         let access = VolumeAccess::new(
             scratch.options.volume.as_str(),
             Some(scratch.kit.clone()),
             self.state_dir.clone(),
         );
-        let accepted = self.ask_writer(&access, cluster, found).await?;
+        let accepted = self.ask_writer(scratch, &access, cluster, consent).await?;
         if accepted.saved_bytes + accepted.lost_bytes > 0 {
             let saved = units::bytes(accepted.saved_bytes);
             notice(&format!(

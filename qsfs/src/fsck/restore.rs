@@ -7,11 +7,11 @@ use crate::scratch::{ScratchVolume, TemporaryDir};
 use anyhow::Context as _;
 use clap::Args;
 use qsfs_proto::units::counted;
-use qsfs_recovery::internal::{DatafileRestorer, FsckOutcome, RestoreReport};
+use qsfs_recovery::internal::{DatafileRestorer, FsckOutcome, OutsideCopies, RestoreReport};
 use qsfs_zstor::id::ClientId;
 use qsfs_zstor::random::os_rng;
 use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 /// A check may find a lost journal, the next one lost contents, and the third a further bad shard. A disk that loses
@@ -29,10 +29,16 @@ pub(super) struct RestoreArguments {
 }
 
 impl RestoreArguments {
+    pub(super) const fn has_sources(&self) -> bool {
+        !self.from.is_empty()
+    }
+
     /// Runs `check`. If sources are given, it is repeated for as long as they restore something.
+    /// What they have of the other datafiles goes to `rests`.
     pub(super) async fn around(
         &self,
         scratch: &ScratchVolume,
+        rests: Option<&Path>,
         check: impl AsyncFn() -> anyhow::Result<FsckOutcome>,
     ) -> anyhow::Result<FsckOutcome> {
         if self.from.is_empty() {
@@ -42,8 +48,11 @@ impl RestoreArguments {
         let dir = TemporaryDir::for_disks(Some(scratch.dir.path()), &given)?;
         let sources = given.open(dir.path())?;
         let metad = Arc::new(scratch.context.client(ClientId::random(&mut os_rng()))?);
-        let restorer =
-            DatafileRestorer::connect(metad, scratch.context.identity(), sources.copies()).await?;
+        let copies = OutsideCopies {
+            rests,
+            ..sources.copies()
+        };
+        let restorer = DatafileRestorer::connect(metad, scratch.context.identity(), copies).await?;
         let mut report = RestoreReport::default();
         restore(&restorer, &mut report).await?;
         let mut checked = check().await;

@@ -250,20 +250,78 @@ fn the_state_directory_of_the_last_writer_makes_up_for_a_lost_journal() {
     cluster.change_files();
     let journal = Backends::of(&cluster).volume.head.datafile;
     cluster.change_files();
+    let (data, _) = Backends::of(&cluster).largest_data();
+    cluster.run("mirror files ~/usb").ok();
+    cluster.run("cache evict --all ~/mnt").ok();
     cluster.run("umount ~/mnt").ok();
     cluster.kill("client");
-    zero_sector(&cluster, |key| key.datafile == journal);
+    zero_sector(&cluster, |key| {
+        [journal, data.datafile].contains(&key.datafile)
+    });
     cluster.run("scrub start").ok();
     wait_for_damage(&mut cluster);
+    cluster.wait_status("both losses", |status| {
+        status["volumes"][0]["unreadable"] == 2
+    });
     cluster
         .run(&format!("fsck files {KIT}"))
         .fails_naming(&["a journal or checkpoint of files is lost"]);
-    // The check that follows may still find rebuilds to wait for.
-    cluster.run(&format!(
-        "fsck files {KIT} --accept-loss --apply --state-dir ~/client"
-    ));
+    // This advice once gave up the contents too, before any plan could name them.
+    cluster
+        .run(&format!(
+            "fsck files {KIT} --accept-loss --apply --state-dir ~/client --without-copies"
+        ))
+        .code_is(14)
+        .fails_naming(&["nothing was given up"]);
+    cluster
+        .run(&format!("fsck files {KIT} --repair --from ~/usb"))
+        .ok();
     cluster.wait_until_healed();
     cluster.shell("rm -r client");
     cluster.mount();
     cluster.check_files();
+}
+
+/// One bad sector in the mirror cost the whole datafile, and so did a forgotten source.
+#[test]
+fn no_chunk_is_given_up_that_a_mirror_has() {
+    let Some((mut cluster, record, stripe)) = with_bad_sector() else {
+        return;
+    };
+    cluster.run("mirror files ~/usb").ok();
+    cluster.run("umount ~/mnt").ok();
+    cluster.kill("client");
+    assert_eq!(failing_in_mirror(&mut cluster, "whole"), [""; 0]);
+    let bytes = record.object_bytes + 32;
+    cluster.shell(&format!(
+        "dd if=/dev/zero of=$(find usb -size {bytes}c) seek=5000 count=1 conv=notrunc"
+    ));
+    let lost = failing_in_mirror(&mut cluster, "damaged");
+    assert!((1..=2).contains(&lost.len()), "{lost:?}");
+    let backends = Backends::of(&cluster);
+    (0..3)
+        .flat_map(|shard| stripe.shard_keys(shard))
+        .for_each(|key| backends.delete(&record, key));
+
+    let accept = "--accept-loss --apply";
+    let sources = "--repair --from ~/usb";
+    let state = "--state-dir ~/client";
+    for (options, missing) in [(state, "the mirror"), (sources, "the last writer")] {
+        cluster
+            .run(&format!("fsck files {KIT} {accept} {options}"))
+            .code_is(14)
+            .fails_naming(&[missing, "--without-copies"]);
+    }
+    assert_eq!(
+        check(&mut cluster, &format!("{accept} {sources} {state}"), 0)["accepted_files"],
+        json!(lost)
+    );
+    cluster.shell("rm -r client");
+    cluster.mount();
+    assert_eq!(failing(&cluster, "mnt/.snapshots/kept"), lost);
+}
+
+fn failing_in_mirror(cluster: &mut ThreeLocations, to: &str) -> Vec<String> {
+    cluster.run(&format!("extract {KIT} --from ~/usb --to ~/{to} d"));
+    failing(cluster, to)
 }

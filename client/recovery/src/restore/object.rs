@@ -16,7 +16,11 @@ use qsfs_zstor::internal::StripeRemains;
 use qsfs_zstor::key::VolumeKey;
 use qsfs_zstor::piece::verify_piece;
 use qsfs_zstor::record::EncodingRecord;
+use std::fs::File;
+use std::io::ErrorKind;
 use std::ops::Range;
+use std::os::unix::fs::FileExt;
+use std::path::Path;
 use std::sync::Arc;
 use tokio::task::block_in_place;
 
@@ -170,31 +174,75 @@ impl ObjectCopies<'_> {
         None
     }
 
-    /// Writes the object with this header to `spool`. Returns false if a chunk is lost in all copies.
+    /// Writes the object with this header to `spool`, and returns the number of chunks that all copies have lost.
     async fn write(
         &mut self,
         header: &ObjectHeader,
         key: &VolumeKey,
         spool: &Spool,
-    ) -> std::io::Result<bool> {
+    ) -> std::io::Result<u32> {
         let opener = ChunkOpener::new(key, header.ids());
         spool.write_at(&header.encode(key), 0)?;
+        let mut lost = 0;
         for chunk in 0..header.chunks() {
-            let Some(cipher) = self.chunk(header, &opener, chunk).await else {
-                return Ok(false);
-            };
-            spool.write_at(&cipher, header.object_range(chunk..chunk + 1).start)?;
+            match self.chunk(header, &opener, chunk).await {
+                Some(cipher) => {
+                    spool.write_at(&cipher, header.object_range(chunk..chunk + 1).start)?
+                }
+                None => lost += 1,
+            }
         }
-        Ok(true)
+        Ok(lost)
     }
 }
 
-/// Returns the object of a record, from the copies outside the cluster and from what the cluster has left.
+/// An object with all chunks that any copy has.
+pub(super) struct GatheredObject {
+    header: ObjectHeader,
+    spool: Spool,
+    lost_chunks: u32,
+}
+
+impl GatheredObject {
+    /// Writes the object to a file. Lost chunks become zeros, which do not authenticate.
+    pub(super) fn save(&self, path: &Path) -> std::io::Result<()> {
+        let chunks =
+            (0..self.header.chunks()).map(|chunk| self.header.object_range(chunk..chunk + 1));
+        let file = File::create(path)?;
+        for range in std::iter::once(0..self.header.object_range(0..0).start).chain(chunks) {
+            let mut bytes =
+                vec![0; usize::try_from(range.end - range.start).map_err(std::io::Error::other)?];
+            match self.spool.read_at(range.start, &mut bytes) {
+                Err(error) if error.kind() == ErrorKind::UnexpectedEof => {}
+                read => read.and_then(|()| file.write_all_at(&bytes, range.start))?,
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the stripe if the object is whole, and gives the shards of the record.
+    pub(super) fn into_stripe(
+        self,
+        record: &EncodingRecord,
+    ) -> Result<ReproducedStripe, RestoreError> {
+        if self.lost_chunks > 0 {
+            return Err(RestoreError::NoChunk);
+        }
+        if self.header.object_bytes() != record.object_bytes {
+            return Err(RestoreError::OtherHashes);
+        }
+        block_in_place(|| ReproducedStripe::of_object(record, self.spool))?
+            .ok_or(RestoreError::OtherHashes)
+    }
+}
+
+/// Returns the object of a record, from the copies outside the cluster and from what the cluster has left. If
+/// it was encrypted more than once, each version is returned, the most complete one first. There is at least one.
 pub(super) async fn gather(
     outside: &OutsideCopies<'_>,
     cluster: &ShardClients,
     record: &EncodingRecord,
-) -> Result<ReproducedStripe, RestoreError> {
+) -> Result<Vec<GatheredObject>, RestoreError> {
     let stripe = Stripe::of(record)?;
     let files = outside.mirrors.files_of(record.datafile).await?;
     // An old disk may have the object in the geometry of an earlier policy.
@@ -225,27 +273,27 @@ pub(super) async fn gather(
         mirrors: mirrors.collect(),
         stripes: stripes.collect(),
     };
-    let mut reason = if has_copy {
-        RestoreError::NoChunk
-    } else {
-        RestoreError::NoCopy
-    };
     let media: Arc<dyn Media> = Arc::new(DiskMedia);
+    let mut versions = Vec::new();
     for (header, key) in copies.headers(&stripe, &outside.kit.key).await {
-        let spool = Spool::new(&media, outside.scratch, record.object_bytes)
+        let spool = Spool::new(&media, outside.scratch, header.object_bytes())
             .map_err(TransferError::Spool)?;
-        if header.object_bytes() == record.object_bytes
-            && copies
-                .write(&header, &key, &spool)
-                .await
-                .map_err(TransferError::Spool)?
-        {
-            match block_in_place(|| ReproducedStripe::of_object(record, spool))? {
-                Some(stripe) => return Ok(stripe),
-                None => reason = RestoreError::OtherHashes,
-            }
-        }
+        let lost_chunks = copies
+            .write(&header, &key, &spool)
+            .await
+            .map_err(TransferError::Spool)?;
+        versions.push(GatheredObject {
+            header,
+            spool,
+            lost_chunks,
+        });
     }
+    versions.sort_by_key(|object| object.lost_chunks);
     let outage = copies.mirrors.into_iter().find_map(|copy| copy.outage);
-    Err(outage.map_or(reason, RestoreError::Mirror))
+    match (versions.first().map(|best| best.lost_chunks), outage) {
+        (Some(0), _) => Ok(versions),
+        (_, Some(outage)) => Err(outage.into()),
+        (Some(_), None) if has_copy => Ok(versions),
+        _ => Err(RestoreError::NoCopy),
+    }
 }

@@ -7,11 +7,14 @@ use super::{Compaction, CompactionError};
 use crate::data_ranges::DataRanges;
 use crate::fetch::FetchError;
 use crate::fetch::salvage::SalvagedDatafile;
+use parking_lot::Mutex;
 use qsfs_fs::namespace::copies::References;
 use qsfs_fs::namespace::{FileExtent, FileRange, FormerExtent, Owner, Time};
 use qsfs_zstor::id::{BackendId, DatafileId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{ControlFlow, Range};
+use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Instant;
 use tokio_util::sync::CancellationToken;
 
@@ -25,8 +28,46 @@ type ExtentUses = Vec<(Owner, FileExtent)>;
 pub(crate) enum HitExtents {
     /// It stays in the damaged datafile, which may still be repaired.
     Keep,
-    /// These bytes are marked as lost, if all backends have answered except those that are gone.
-    MarkLost { gone: BTreeSet<BackendId> },
+    /// These bytes are marked as lost, if the evidence is enough.
+    MarkLost(Arc<LossEvidence>),
+}
+
+/// Decides whether bytes are lost for good. A disk that fails for a moment looks like one with many bad sectors, so two
+/// rescues in a row must find the same loss.
+#[derive(Debug)]
+pub(crate) struct LossEvidence {
+    /// The datafiles of which the owner gives up the lost bytes.
+    pub(crate) damaged: BTreeSet<DatafileId>,
+    /// All other backends must answer.
+    pub(crate) gone: BTreeSet<BackendId>,
+    /// Files with what mirrors and old disks have of some objects.
+    pub(crate) copies: BTreeMap<DatafileId, PathBuf>,
+    /// The losses that wait for the next rescue.
+    pub(crate) seen: Mutex<BTreeMap<DatafileId, Vec<Range<u64>>>>,
+}
+
+impl LossEvidence {
+    fn confirm(
+        &self,
+        datafile: DatafileId,
+        salvaged: &SalvagedDatafile,
+    ) -> Result<(), RescueError> {
+        let before = self.seen.lock().remove(&datafile);
+        if salvaged.lost.is_empty() {
+            Ok(())
+        } else if let Some(backend) = salvaged.silent.difference(&self.gone).next() {
+            Err(RescueError::Silent(*backend))
+        } else if salvaged.has_moved {
+            Err(RescueError::Moved)
+        } else if !self.damaged.contains(&datafile) {
+            Err(RescueError::Unexpected)
+        } else if before.as_ref() == Some(&salvaged.lost) {
+            Ok(())
+        } else {
+            self.seen.lock().insert(datafile, salvaged.lost.clone());
+            Err(RescueError::Unconfirmed)
+        }
+    }
 }
 
 /// Why one datafile was not rescued.
@@ -36,6 +77,12 @@ pub(crate) enum RescueError {
     Silent(BackendId),
     #[error("its shards have moved meanwhile")]
     Moved,
+    #[error("it has lost bytes that the check has not found; --read-data finds them")]
+    Unexpected,
+    #[error("two reads have not yet agreed on which bytes are lost")]
+    Unconfirmed,
+    #[error("cannot read what the other sources have of it: {0}")]
+    Copy(std::io::Error),
     #[error("the backends have no room for a copy")]
     NoRoom,
     #[error("earlier copies are not pushed yet")]
@@ -93,6 +140,9 @@ impl Compaction {
                 datafiles.remove(&datafile);
                 match self.rescue_one(datafile, uses, hit, cancelled) {
                     Ok(lost_bytes) => totals.lost_bytes += lost_bytes,
+                    Err(error @ RescueError::Unconfirmed) => {
+                        totals.last_failure = Some((datafile, error))
+                    }
                     Err(RescueError::Compaction(error)) => return Err(error),
                     Err(error) => {
                         tracing::warn!(%datafile, %error, "the rest of a damaged datafile cannot be saved now");
@@ -163,24 +213,30 @@ impl Compaction {
             .volume_store
             .claim_for_copies(used.bytes())
             .ok_or(RescueError::NoRoom)?;
+        let evidence = match hit {
+            HitExtents::Keep => None,
+            HitExtents::MarkLost(evidence) => Some(evidence),
+        };
+        let copy = evidence
+            .and_then(|evidence| evidence.copies.get(&datafile))
+            .map(std::fs::read);
+        let copy = copy
+            .transpose()
+            .map_err(RescueError::Copy)?
+            .unwrap_or_default();
         let salvaging = self
             .volume_store
             .fetcher()
-            .salvage(&self.local, datafile, &used);
+            .salvage(&self.local, datafile, &used, copy);
         let salvaged = self
             .runtime
             .block_on(cancelled.run_until_cancelled(salvaging));
         let salvaged = salvaged.ok_or(CompactionError::Cancelled)??;
         let mut lost_bytes = 0;
-        if let HitExtents::MarkLost { gone } = hit
-            && !salvaged.lost.is_empty()
-        {
-            if let Some(backend) = salvaged.silent.difference(gone).next() {
-                return Err(RescueError::Silent(*backend));
-            }
-            if salvaged.has_moved {
-                return Err(RescueError::Moved);
-            }
+        if let Some(evidence) = evidence {
+            evidence.confirm(datafile, &salvaged)?;
+        }
+        if evidence.is_some() && !salvaged.lost.is_empty() {
             uses = self.mark_lost(uses, &salvaged)?;
             lost_bytes = salvaged.lost.iter().map(|lost| lost.end - lost.start).sum();
             tracing::warn!(%datafile, lost_bytes, "the loss of a part of a datafile was accepted");
@@ -228,5 +284,31 @@ impl Compaction {
             intact.extend(rest.map(with_owner));
         }
         Ok(intact)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A disk that failed for two seconds cost a whole datafile.
+    #[test]
+    fn only_a_loss_that_two_reads_in_a_row_have_found_is_confirmed() {
+        let evidence = LossEvidence {
+            damaged: [DatafileId(1)].into(),
+            gone: BTreeSet::new(),
+            copies: BTreeMap::new(),
+            seen: Mutex::default(),
+        };
+        let confirms = |datafile, lost_bytes| {
+            let mut salvaged = SalvagedDatafile::default();
+            salvaged.lost.push(0..lost_bytes);
+            evidence.confirm(DatafileId(datafile), &salvaged).is_ok()
+        };
+        assert_eq!(
+            [900, 64, 900, 64, 64].map(|bytes| confirms(1, bytes)),
+            [false, false, false, false, true]
+        );
+        assert_eq!([64, 64].map(|bytes| confirms(2, bytes)), [false; 2]);
     }
 }

@@ -233,10 +233,8 @@ request! {
     /// Saves what is left of damaged datafiles, and marks the rest as lost.
     #[doc(hidden)]
     AcceptLoss {
-        /// Damaged datafiles that metad may not know of.
-        found: Vec<u64>,
-        /// Lost backends that will not return.
-        gone: Vec<u64>,
+        /// What may be given up.
+        consent: crate::session::accept_loss::LossConsent,
     } -> crate::session::accept_loss::AcceptedLoss;
     Answer::LossAccepted(accepted) => accepted
 }

@@ -1,4 +1,5 @@
-//! Collects all that is left of a damaged datafile: from the local disk, and from the remains of its shards.
+//! Collects all that is left of a damaged datafile: from the local disk, from a copy of its object, and from the
+//! remains of its shards.
 //!
 //! Unlike a read, this waits for no backend, and tells bytes that are lost from bytes whose backend has not answered.
 
@@ -10,14 +11,16 @@ use futures::future::join_all;
 use qsfs_link::Class;
 use qsfs_proto::api::{Intent, Verdict};
 use qsfs_zdb::client::ClientError;
-use qsfs_zstor::codec::PieceRef;
+use qsfs_zstor::codec::{ChunkOpener, PieceRef, Stripe};
 use qsfs_zstor::id::{BackendId, DatafileId};
 use qsfs_zstor::internal::StripeRemains;
+use qsfs_zstor::key::VolumeKey;
 use qsfs_zstor::record::EncodingRecord;
 use std::collections::BTreeSet;
 use std::ops::Range;
 
 /// The used bytes of one datafile, as far as they can be read.
+#[cfg_attr(test, derive(Default))]
 pub(crate) struct SalvagedDatafile {
     /// As long as the datafile. Only the ranges in `found` are valid.
     plain: Bytes,
@@ -128,13 +131,38 @@ impl RemainsReader<'_> {
     }
 }
 
+/// Decrypts the intact chunks of a copy of an object into `plain`, and returns their numbers.
+fn open_copy(object: Vec<u8>, stripe: &Stripe, key: &VolumeKey, plain: &mut [u8]) -> BTreeSet<u64> {
+    let Ok((header, key)) = stripe.open_header(key, &object) else {
+        return BTreeSet::new();
+    };
+    let opener = ChunkOpener::new(&key, header.ids());
+    let open = move |(chunk, buffer): (u32, &mut [u8])| {
+        let cipher = object
+            .get(indices(&header.object_range(chunk..chunk + 1)))?
+            .to_vec();
+        buffer.copy_from_slice(
+            &opener
+                .open(chunk, header.entry(chunk), buffer.len(), cipher)
+                .ok()?,
+        );
+        Some(u64::from(chunk))
+    };
+    (0..)
+        .zip(plain.chunks_mut(stripe.chunk_bytes() as usize))
+        .filter_map(open)
+        .collect()
+}
+
 impl Fetcher {
     /// Reads the `used` ranges of a datafile into memory. The future blocks, so it needs a thread of its own.
+    /// `copy` is the object as another source has it, and may be damaged or empty.
     pub(crate) async fn salvage(
         &self,
         local: &LocalStore,
         id: DatafileId,
         used: &DataRanges,
+        copy: Vec<u8>,
     ) -> Result<SalvagedDatafile, FetchError> {
         let record = self.record(id).await?;
         let object = Object::without_header(record.clone())?;
@@ -147,6 +175,8 @@ impl Fetcher {
         };
         reader.open_header().await?;
         let mut plain = vec![0; indices(&(0..record.plain_bytes)).len()];
+        let key = self.key.lock().clone();
+        let copied = open_copy(copy, reader.object.stripe(), &key, &mut plain);
         let mut found = DataRanges::default();
         for (_, Range { mut start, end }) in used.iter() {
             while start < end {
@@ -155,7 +185,8 @@ impl Fetcher {
                 let buffer = plain
                     .get_mut(indices(&part))
                     .ok_or(FetchError::PastEnd(record.plain_bytes))?;
-                let is_local = matches!(local.read_data(id, part.start, buffer), Ok(true))
+                let is_local = copied.contains(&(part.start / u64::from(record.chunk_bytes)))
+                    || matches!(local.read_data(id, part.start, buffer), Ok(true))
                     || self
                         .read_cache()
                         .is_some_and(|cache| cache.read(id, part.start, buffer));

@@ -9,7 +9,7 @@ use super::damage::{LostDatafiles, rescue};
 use super::{Session, SyncError};
 use crate::backlog::WaitLimit;
 use crate::compaction::CompactionError;
-use crate::compaction::rescue::HitExtents;
+use crate::compaction::rescue::{HitExtents, LossEvidence};
 use crate::control::Progress;
 use crate::push::COMMIT_DEADLINE;
 use crate::push::lost_shards::store_again;
@@ -19,17 +19,34 @@ use qsfs_proto::api::{Backend, Intent, MetadError, Mutation, Verdict};
 use qsfs_zstor::id::{BackendId, DatafileId, Stream};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 const RECORDS_PER_REQUEST: usize = 256;
 /// Files may change during a rescue, so it is repeated until this many rounds in a row have released nothing.
-const IDLE_ROUNDS_MAX: u32 = 4;
+const IDLE_ROUNDS_MAX: u32 = 6;
 /// How long a round waits for releases and for a checkpoint, which follow the commit of its journal.
 const RELEASE_WAIT: Duration = Duration::from_secs(1);
+/// The pause between the two reads that must agree on a loss. It outlasts a hiccup, and lets an agent test its disk.
+const CONFIRM_AFTER: Duration = Duration::from_secs(15);
+/// How long the agents then get to report their disks as healthy.
+const HEALTHY_WITHIN: Duration = Duration::from_secs(60);
 const PUSH_LIMIT: WaitLimit = WaitLimit::NoProgressFor(Duration::from_secs(600));
 const CHECKPOINT_WAIT_MAX: Duration = Duration::from_secs(3_600);
 const PROGRESS_EVERY: Duration = Duration::from_millis(500);
+
+/// What the owner has agreed to give up.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LossConsent {
+    /// The datafiles in which a check has found lost bytes. `None` only lets the writer store the names again.
+    pub damaged: Option<Vec<u64>>,
+    /// Lost backends that will not return.
+    pub gone: Vec<u64>,
+    /// A directory with what mirrors and old disks have of these datafiles. Each object is named after its id.
+    pub copies: Option<PathBuf>,
+}
 
 /// What accepting a loss has done.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -51,6 +68,14 @@ pub enum AcceptLossError {
          good, run `qsfs backend give-up {0} --apply`, and add `--gone {0}` to this command"
     )]
     Away(BackendId),
+    /// Reads may have failed because a whole disk does.
+    #[error(
+        "backend {0} is failing, so more may be readable later; see `qsfs status`, and run this again"
+    )]
+    Failing(BackendId),
+    /// The writer cannot see what the command has taken from other sources.
+    #[error("the writer cannot read {}: {}; run this on its machine, and as its user", .0.display(), .1)]
+    Copies(PathBuf, std::io::Error),
     /// The copies would be below the policy.
     #[error(
         "the backends cannot store the saved data at full policy; replace or add a disk, and run this again"
@@ -84,11 +109,11 @@ impl AcceptLossError {
     /// Returns the kind, from which the exit code follows.
     pub const fn kind(&self) -> ErrorKind {
         match self {
-            Self::Away(_) | Self::Unverified | Self::Unfinished { .. } => {
+            Self::Away(_) | Self::Failing(_) | Self::Unverified | Self::Unfinished { .. } => {
                 ErrorKind::DataUnavailable
             }
             Self::BelowPolicy => ErrorKind::PolicyUnmet,
-            Self::Rescue(_) => ErrorKind::Other,
+            Self::Rescue(_) | Self::Copies(..) => ErrorKind::Other,
             Self::Sync(error) => error.kind(),
             Self::Metad(error) => error.kind(),
         }
@@ -110,18 +135,32 @@ pub fn gone_backends(
     backends.iter().filter_map(judge).collect()
 }
 
+fn list_copies(dir: &Path) -> std::io::Result<BTreeMap<DatafileId, PathBuf>> {
+    let mut copies = BTreeMap::new();
+    for entry in dir.read_dir()? {
+        let entry = entry?;
+        if let Ok(id) = entry.file_name().to_string_lossy().parse() {
+            copies.insert(DatafileId(id), entry.path());
+        }
+    }
+    Ok(copies)
+}
+
 impl Session {
-    /// Accepts the loss in all datafiles that metad knows to be unreadable, and in those that a check has `found`.
-    /// `gone` names lost backends that will not return.
+    /// Saves what is left of all unreadable datafiles, and gives up the rest of those that `consent` names.
     #[doc(hidden)]
     pub async fn accept_loss(
         &self,
-        found: &[u64],
-        gone: &[u64],
+        consent: &LossConsent,
         progress: &(dyn Fn(Progress) + Send + Sync),
     ) -> Result<AcceptedLoss, AcceptLossError> {
         let context = &self.context;
-        let gone = gone_backends(&context.cluster.backends().await?, gone)?;
+        let gone = gone_backends(&context.cluster.backends().await?, &consent.gone)?;
+        let mut copies = BTreeMap::new();
+        if let Some(dir) = &consent.copies {
+            copies =
+                list_copies(dir).map_err(|error| AcceptLossError::Copies(dir.clone(), error))?;
+        }
         context.backends.refresh(Duration::ZERO).await?;
         self.sync_within(PUSH_LIMIT, true, progress).await?;
         if self.local().catalog().unverified().is_pending() {
@@ -142,10 +181,22 @@ impl Session {
         let accepting = async {
             self.store_local_copies().await?;
             let mut lost = LostDatafiles::list(context).await?.all;
-            lost.extend(found.iter().copied().map(DatafileId));
-            let accepted = self
-                .release_lost(Vec::from_iter(lost), HitExtents::MarkLost { gone })
-                .await?;
+            let Some(damaged) = &consent.damaged else {
+                let mut journals = self.present(Vec::from_iter(lost)).await?;
+                journals.retain(|_, stream| *stream == Stream::Meta);
+                return self
+                    .release_lost(journals.into_keys().collect(), HitExtents::Keep)
+                    .await;
+            };
+            let damaged = BTreeSet::from_iter(damaged.iter().copied().map(DatafileId));
+            lost.extend(&damaged);
+            let hit = HitExtents::MarkLost(Arc::new(LossEvidence {
+                damaged,
+                gone,
+                copies,
+                seen: Default::default(),
+            }));
+            let accepted = self.release_lost(Vec::from_iter(lost), hit).await?;
             Ok(AcceptedLoss {
                 retained_datafiles: self.accept_retained().await?,
                 ..accepted
@@ -217,6 +268,11 @@ impl Session {
             let totals = rescue(&self.mount, left.keys().copied().collect(), hit.clone()).await?;
             accepted.saved_bytes += totals.saved_bytes;
             accepted.lost_bytes += totals.lost_bytes;
+            if let HitExtents::MarkLost(evidence) = &hit
+                && !evidence.seen.lock().is_empty()
+            {
+                self.wait_for_healthy_disks(&evidence.gone).await?;
+            }
             let begun = tokio::time::Instant::now();
             while idle_rounds == 0
                 && checkpoint_wanted.load(Ordering::Acquire)
@@ -245,6 +301,34 @@ impl Session {
             }
         }
         Ok(accepted)
+    }
+
+    /// Waits for a pause, and then until the agents call all disks healthy.
+    async fn wait_for_healthy_disks(
+        &self,
+        gone: &BTreeSet<BackendId>,
+    ) -> Result<(), AcceptLossError> {
+        tokio::time::sleep(CONFIRM_AFTER).await;
+        let deadline = tokio::time::Instant::now() + HEALTHY_WITHIN;
+        loop {
+            let facts = self.context.cluster.backend_facts().await?;
+            let is_healthy =
+                |id: &BackendId| facts.iter().any(|one| one.backend == *id && one.healthy);
+            let mut ids = self
+                .context
+                .cluster
+                .backends()
+                .await?
+                .into_iter()
+                .map(|backend| backend.id);
+            match ids.find(|id| !gone.contains(id) && !is_healthy(id)) {
+                None => return Ok(()),
+                Some(id) if tokio::time::Instant::now() >= deadline => {
+                    return Err(AcceptLossError::Failing(id));
+                }
+                Some(_) => tokio::time::sleep(RELEASE_WAIT).await,
+            }
+        }
     }
 
     /// Returns the number of lost datafiles that only retained states have.

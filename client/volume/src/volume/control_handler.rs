@@ -174,9 +174,9 @@ impl ControlHandler {
                 done.map(|bytes| Answer::Reencrypted { bytes })
                     .map_err(|error| mount_refusal(&error))
             }
-            Request::AcceptLoss { found, gone } => {
+            Request::AcceptLoss { consent } => {
                 let tell = move |step| drop(progress.try_send(step));
-                let done = self.session.accept_loss(&found, &gone, &tell).await;
+                let done = self.session.accept_loss(&consent, &tell).await;
                 done.map(Answer::LossAccepted)
                     .map_err(|error| Refusal::new("FAILED", error.kind(), error))
             }
