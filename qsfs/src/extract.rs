@@ -227,8 +227,9 @@ fn verdict(
         (ErrorKind::WrongKey, text.to_owned())
     } else if is_mirror && (report.incomplete > 0 || loss.is_some()) {
         let text = format!(
-            "the mirror has lost objects, and {list} says what is missing. What is left of an incomplete file has a \
-             name that ends in .qsfs-incomplete. Another state, a snapshot or another mirror may have these files"
+            "the mirror has lost objects, or the volume had lost data before, and {list} says what is missing. What is \
+             left of an incomplete file has a name that ends in .qsfs-incomplete. Another state, a snapshot or another \
+             mirror may have these files"
         );
         (ErrorKind::DataUnavailable, text)
     } else if matches!(loss, Some(StateRemark::GapsPassed { .. })) {

@@ -221,6 +221,8 @@ fn every_job_does_the_rest_and_says_what_it_left_out() {
         status["backends"][index]["shards"] == 1
     });
 
+    cluster.run("mirror files ~/usb").code_is(14);
+
     // Without a mount, the commands become the writer.
     cluster.run("umount ~/mnt").ok();
     cluster.kill("client");
@@ -229,9 +231,12 @@ fn every_job_does_the_rest_and_says_what_it_left_out() {
         .run(&format!("snapshot restore files kept {unmounted}"))
         .ok();
     let accepted = cluster
-        .run(&format!("fsck files --accept-loss {unmounted}"))
+        .run(&format!(
+            "fsck files --accept-loss --without-copies {unmounted}"
+        ))
         .ok();
     assert_has(&accepted.stdout, &[&format!("accepted loss: {}", lost[0])]);
+    cluster.run("mirror files ~/usb --check").ok();
     cluster.wait_status("the finding to end", |status| {
         status["volumes"][0]["unreadable"] == 0
     });

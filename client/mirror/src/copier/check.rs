@@ -278,10 +278,18 @@ impl Copier {
             .keys()
             .filter(|object| !damage.objects.contains(object))
             .count() as u64;
+        // The cluster has lost these, the mirror has what was left, and the volume no longer uses them.
+        let is_given_up = |object: &&MirroredDatafile| {
+            object.stream() == Stream::Data
+                && !self.holdings.has_file(object)
+                && self.holdings.has(&object.twin())
+                && !self.left_out.contains_key(object)
+        };
+        let given_up = damage.objects.iter().filter(is_given_up).count() as u64;
         self.options.check = None;
         self.reporter.change(|report| {
             report.checked_ms = self.source.metad.clock().now_ms();
-            report.lost_objects = damage.count() - repaired + new_gaps;
+            report.lost_objects = damage.count() - repaired - given_up + new_gaps;
             report.repaired_objects = repaired + damage.mended_states;
         });
     }
