@@ -61,6 +61,8 @@ pub(crate) enum BackendProblem {
 pub(crate) enum MarkerError {
     #[error(transparent)]
     Io(#[from] io::Error),
-    #[error(transparent)]
+    #[error(
+        "it is damaged. If you replace this disk, keep it, because `qsfs fsck --repair --from` can read it"
+    )]
     Syntax(#[from] toml::de::Error),
 }

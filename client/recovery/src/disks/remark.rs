@@ -76,8 +76,9 @@ impl fmt::Display for StateRemark {
             }
             Self::GapsPassed { exact } => {
                 f.write_str(
-                    "a part of the journal is lost, but later changes were used. Older files may be outdated, later \
-                     snapshots are missing, and files without a known place are in lost+found",
+                    "a part of the journal is lost, but later changes were used. Older files may be outdated, older \
+                     directories may have former names, later snapshots are missing, and files without a known place \
+                     are in lost+found",
                 )?;
                 exact.map_or(Ok(()), |id| write!(f, ". The last exact state is journal-{id}"))
             }

@@ -249,7 +249,7 @@ fn check_datafiles(volume: &VolumeInputs, damaged: u64, found: &mut Vec<Finding>
             ),
         };
         let next = match damaged {
-            0 => String::new(),
+            0 => ", and the next step if these backends are gone for good".to_owned(),
             _ => format!(
                 ". `qsfs fsck {name} --repair --from SOURCE` heals them from a mirror or an old disk. Without one, \
                  `qsfs fsck {name} --accept-loss` saves what is left"
