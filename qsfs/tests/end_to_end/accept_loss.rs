@@ -47,6 +47,19 @@ fn check(cluster: &mut ThreeLocations, options: &str, code: i32) -> Value {
     serde_json::from_str::<Value>(&output.stdout).unwrap()["fsck"].take()
 }
 
+fn lose_disk(cluster: &mut ThreeLocations, dead: u64) {
+    let index = usize::try_from(dead - 1).unwrap();
+    let agent = cluster.agents[index / 2].clone();
+    cluster.kill(&agent);
+    cluster.shell(&format!("rm -r {agent}/{}", ["a", "b"][index % 2]));
+    cluster.spawn(&agent, &format!("agent serve --data ~/{agent}/data"));
+    let admin = "--local-admin=~/m0";
+    wait_for("the disk to be down", || {
+        let output = cluster.run(&format!("{admin} backend give-up {dead} --apply"));
+        holds(output.code == 0, output.stderr)
+    });
+}
+
 fn wait_for_damage(cluster: &mut ThreeLocations) {
     wait_for("the finding", || {
         let status = cluster.run("status").stdout;
@@ -81,16 +94,8 @@ fn an_accepted_loss_keeps_failing_and_everything_else_is_whole_again() {
         return;
     };
     let dead = record.shards[2].backend.0;
-    let index = usize::try_from(dead - 1).unwrap();
-    let agent = cluster.agents[index / 2].clone();
-    cluster.kill(&agent);
-    cluster.shell(&format!("rm -r {agent}/{}", ["a", "b"][index % 2]));
-    cluster.spawn(&agent, &format!("agent serve --data ~/{agent}/data"));
+    lose_disk(&mut cluster, dead);
     let admin = "--local-admin=~/m0";
-    wait_for("the disk to be down", || {
-        let output = cluster.run(&format!("{admin} backend give-up {dead} --apply"));
-        holds(output.code == 0, output.stderr)
-    });
     wait_for_damage(&mut cluster);
 
     let refused = cluster.run("fsck files --accept-loss --apply").code_is(14);

@@ -46,7 +46,16 @@ pub(super) struct CiphertextReader {
 
 impl CiphertextReader {
     /// Whether so many backends of a datafile are gone that no read needs to be tried.
-    pub(super) fn lacks_backends(&self, record: &EncodingRecord) -> bool {
+    pub(super) fn lacks_backends(&self, object: MirroredDatafile, record: &EncodingRecord) -> bool {
+        // The first shard has the header, and is enough for a part of the datafile.
+        if object.is_partial()
+            && record
+                .shards
+                .first()
+                .is_some_and(|shard| !self.gone.contains(&shard.backend))
+        {
+            return false;
+        }
         let left = record
             .shards
             .iter()

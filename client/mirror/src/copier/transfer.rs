@@ -183,7 +183,7 @@ impl Copier {
                 return Ok(false);
             };
             let clients = self.source.clients(failed.as_ref()).await?;
-            if clients.lacks_backends(&record) {
+            if clients.lacks_backends(datafile, &record) {
                 return if is_released { Ok(false) } else { Err(lost()) };
             }
             // Every round tries a lost datafile again, which should cost one piece as long as that piece is lost.
