@@ -6,6 +6,7 @@ use crate::progress;
 use crate::scratch::{ScratchVolume, TemporaryDir};
 use anyhow::Context as _;
 use clap::Args;
+use qsfs_admin::history::{StateName, find_state};
 use qsfs_proto::units::counted;
 use qsfs_recovery::internal::{DatafileRestorer, FsckOutcome, OutsideCopies, RestoreReport};
 use qsfs_zstor::id::ClientId;
@@ -47,12 +48,18 @@ impl RestoreArguments {
         let given = GivenDisks::find(&scratch.kit, &self.from, self.credentials.as_deref())?;
         let dir = TemporaryDir::for_disks(Some(scratch.dir.path()), &given)?;
         let sources = given.open(dir.path())?;
-        let metad = Arc::new(scratch.context.client(ClientId::random(&mut os_rng()))?);
+        let mut metad = scratch.context.client(ClientId::random(&mut os_rng()))?;
+        // Only the state itself lists the datafiles whose loss was accepted.
+        if let Some(number) = scratch.options.retained_state {
+            let volume = metad.volume(&scratch.options.volume).await?;
+            metad = metad.at_state(find_state(&metad, &volume, StateName::Number(number)).await?);
+        }
         let copies = OutsideCopies {
             rests,
             ..sources.copies()
         };
-        let restorer = DatafileRestorer::connect(metad, scratch.context.identity(), copies).await?;
+        let restorer =
+            DatafileRestorer::connect(Arc::new(metad), scratch.context.identity(), copies).await?;
         let mut report = RestoreReport::default();
         restore(&restorer, &mut report).await?;
         let mut checked = check().await;

@@ -302,6 +302,7 @@ fn no_chunk_is_given_up_that_a_mirror_has() {
     cluster.run("umount ~/mnt").ok();
     cluster.kill("client");
     assert_eq!(failing_in_mirror(&mut cluster, "whole"), [""; 0]);
+    cluster.shell("cp -r usb found-later");
     let bytes = record.object_bytes + 32;
     cluster.shell(&format!(
         "dd if=/dev/zero of=$(find usb -size {bytes}c) seek=5000 count=1 conv=notrunc"
@@ -329,6 +330,7 @@ fn no_chunk_is_given_up_that_a_mirror_has() {
     cluster.shell("rm -r client");
     cluster.mount();
     assert_eq!(failing(&cluster, "mnt/.snapshots/kept"), lost);
+    check(&mut cluster, "--state 1 --repair --from ~/found-later", 0);
 }
 
 fn failing_in_mirror(cluster: &mut ThreeLocations, to: &str) -> Vec<String> {
