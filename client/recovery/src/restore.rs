@@ -44,7 +44,9 @@ const FAILURES_MAX: usize = 3;
 #[derive(Debug, thiserror::Error)]
 pub enum RestoreError {
     /// No source has the beginning of the object.
-    #[error("the given mirrors and disks do not have it")]
+    #[error(
+        "the given mirrors and disks do not have it, but `qsfs extract` may find its files there"
+    )]
     NoCopy,
     /// All sources lack the same chunk.
     #[error(

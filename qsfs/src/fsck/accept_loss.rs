@@ -32,7 +32,7 @@ pub(super) struct AcceptArguments {
     /// State directory of the last writer, if the volume is not mounted [default: as for `qsfs mount`]
     #[arg(long, value_name = "DIR", requires = "accept_loss")]
     state_dir: Option<PathBuf>,
-    /// Accept the loss without the mirrors of the volume, or without the state directory of its last writer
+    /// Accept the loss although a mirror or the state directory of the last writer may have the data
     #[arg(long, requires = "accept_loss")]
     without_copies: bool,
     /// Carry out the plan of --accept-loss; without this option it is only printed
@@ -45,7 +45,7 @@ fn refusal(error: &AcceptLossError) -> anyhow::Error {
 }
 
 fn unused_copy(advice: &str) -> anyhow::Error {
-    let text = format!("{advice}. If that copy is gone for good, add --without-copies");
+    let text = format!("{advice}. To go on without that, add --without-copies");
     CommandError::new(ErrorKind::DataUnavailable, text).into()
 }
 
@@ -132,14 +132,22 @@ impl AcceptArguments {
         }
     }
 
-    /// Fails if the volume has a mirror, and no source was given.
-    async fn check_mirrors(
+    /// Fails if a source may have the contents of the `damaged` datafiles, and the writer would not get them.
+    async fn check_sources(
         &self,
         scratch: &ScratchVolume,
+        damaged: &[u64],
         copies: Option<&Path>,
     ) -> anyhow::Result<()> {
-        if self.without_copies || copies.is_some() {
+        if self.without_copies {
             return Ok(());
+        }
+        if let Some(dir) = copies {
+            let absent = damaged.iter().find(|id| !dir.join(id.to_string()).exists());
+            return absent.map_or(Ok(()), |id| Err(unused_copy(&format!(
+            "the sources lack datafile {id}, but may have its files from before a compaction. First try to get \
+                     the files that `qsfs fsck` lists with `qsfs extract`"
+        ))));
         }
         let connection = ClusterConnection::without_file(scratch.context.clone())?;
         let name = scratch.options.volume.as_str();
@@ -212,7 +220,8 @@ impl AcceptArguments {
             }
             let outcome = outcome?;
             if !outcome.damaged_datafiles.is_empty() {
-                self.check_mirrors(scratch, copies).await?;
+                self.check_sources(scratch, &outcome.damaged_datafiles, copies)
+                    .await?;
             } else if !has_lost_records(scratch).await? {
                 return Ok(outcome);
             }
@@ -257,6 +266,11 @@ impl AcceptArguments {
     ) -> anyhow::Result<()> {
         let damaged = outcome.damaged_datafiles.len();
         if damaged == 0 && !has_lost_records(scratch).await? {
+            anyhow::ensure!(
+                outcome.report.unreadable_files.is_empty(),
+                "these files use data that has no record, whose loss cannot be accepted. Get them from a mirror or an \
+                 old disk with `qsfs extract`, or remove them"
+            );
             notice("no datafile is known to be damaged, so there is no loss to accept");
             return Ok(());
         }
@@ -264,7 +278,8 @@ impl AcceptArguments {
             notice(&format!("backend {id} counts as gone for good"));
         }
         if damaged > 0 {
-            self.check_mirrors(scratch, copies).await?;
+            self.check_sources(scratch, &outcome.damaged_datafiles, copies)
+                .await?;
         }
         notice(&match damaged {
             0 => "would store the damaged datafiles of the present anew, which loses no file contents".to_owned(),

@@ -302,7 +302,7 @@ fn no_chunk_is_given_up_that_a_mirror_has() {
     cluster.run("umount ~/mnt").ok();
     cluster.kill("client");
     assert_eq!(failing_in_mirror(&mut cluster, "whole"), [""; 0]);
-    cluster.shell("cp -r usb found-later");
+    cluster.shell("cp -r usb found-later; cp -r usb older; find older -size +1M -delete");
     let bytes = record.object_bytes + 32;
     cluster.shell(&format!(
         "dd if=/dev/zero of=$(find usb -size {bytes}c) seek=5000 count=1 conv=notrunc"
@@ -317,7 +317,11 @@ fn no_chunk_is_given_up_that_a_mirror_has() {
     let accept = "--accept-loss --apply";
     let sources = "--repair --from ~/usb";
     let state = "--state-dir ~/client";
-    for (options, missing) in [(state, "the mirror"), (sources, "the last writer")] {
+    for (options, missing) in [
+        (state, "the mirror"),
+        ("--repair --from ~/older", "qsfs extract"),
+        (sources, "the last writer"),
+    ] {
         cluster
             .run(&format!("fsck files {KIT} {accept} {options}"))
             .code_is(14)
