@@ -242,7 +242,8 @@ fn check_datafiles(volume: &VolumeInputs, damaged: u64, found: &mut Vec<Finding>
             0 => "no damage is known, but backends are away, and reads fail until they return"
                 .to_owned(),
             _ if damaged == status.unreadable => {
-                "they are damaged, so keep every disk that is away or was replaced".to_owned()
+                "they are damaged, so bring back every disk that is away, and keep replaced ones"
+                    .to_owned()
             }
             _ => format!(
                 "{damaged} of them are damaged, and the others only need backends that are away"
