@@ -47,7 +47,8 @@ fn check(cluster: &mut ThreeLocations, options: &str, code: i32) -> Value {
     serde_json::from_str::<Value>(&output.stdout).unwrap()["fsck"].take()
 }
 
-fn lose_disk(cluster: &mut ThreeLocations, dead: u64) {
+/// Destroys a disk, and runs `qsfs backend VERB` for it.
+fn lose_disk(cluster: &mut ThreeLocations, dead: u64, verb: &str) {
     let index = usize::try_from(dead - 1).unwrap();
     let agent = cluster.agents[index / 2].clone();
     cluster.kill(&agent);
@@ -55,7 +56,7 @@ fn lose_disk(cluster: &mut ThreeLocations, dead: u64) {
     cluster.spawn(&agent, &format!("agent serve --data ~/{agent}/data"));
     let admin = "--local-admin=~/m0";
     wait_for("the disk to be down", || {
-        let output = cluster.run(&format!("{admin} backend give-up {dead} --apply"));
+        let output = cluster.run(&format!("{admin} backend {verb} {dead} --apply"));
         holds(output.code == 0, output.stderr)
     });
 }
@@ -94,7 +95,7 @@ fn an_accepted_loss_keeps_failing_and_everything_else_is_whole_again() {
         return;
     };
     let dead = record.shards[2].backend.0;
-    lose_disk(&mut cluster, dead);
+    lose_disk(&mut cluster, dead, "give-up");
     let admin = "--local-admin=~/m0";
     wait_for_damage(&mut cluster);
 
@@ -335,6 +336,31 @@ fn no_chunk_is_given_up_that_a_mirror_has() {
     cluster.mount();
     assert_eq!(failing(&cluster, "mnt/.snapshots/kept"), lost);
     check(&mut cluster, "--state 1 --repair --from ~/found-later", 0);
+}
+
+/// The mirror got nothing of a datafile of which the cluster could still read half.
+#[test]
+fn a_mirror_saves_the_only_shard_that_is_left() {
+    let Some((mut cluster, record, _)) = with_bad_sector() else {
+        return;
+    };
+    cluster.run("umount ~/mnt").ok();
+    wait_for("the extra parity of all journals", || {
+        holds(
+            cluster.status()["volumes"][0]["to_reencode"] == 0,
+            "re-encoding",
+        )
+    });
+    cluster.run("--local-admin=~/m0 heal pause").ok();
+    for shard in &record.shards[1..] {
+        lose_disk(&mut cluster, shard.backend.0, "drain");
+    }
+    wait_for("a state with a gap", || {
+        let copied = cluster.run("mirror files ~/usb");
+        holds(copied.stdout.contains("an incomplete copy"), copied.stderr)
+    });
+    let lost = failing_in_mirror(&mut cluster, "half").len();
+    assert!((20..=24).contains(&lost), "{lost}");
 }
 
 fn failing_in_mirror(cluster: &mut ThreeLocations, to: &str) -> Vec<String> {

@@ -110,6 +110,8 @@ fn a_lost_datafile_is_left_out_and_added_when_it_is_back() {
     cluster.sync_in_full();
     run("cp -r mnt second");
     cluster.evict();
+    // The writer would move the intact files out of the damaged datafile, which makes further states.
+    cluster.run("umount ~/mnt").ok();
     let places = first_chunks(&cluster);
     assert_eq!(places.len(), 3);
 
@@ -136,7 +138,13 @@ fn a_lost_datafile_is_left_out_and_added_when_it_is_back() {
             copied.stderr,
         )
     });
+    let part = cluster
+        .run(&format!("extract {from} --to ~/rest --json"))
+        .code_is(14);
+    assert_eq!(json_of(&part, "extraction")["incomplete_files"], 1);
+    cluster.start_again(&["mount"]);
     run("seq 500 | tee second/later > mnt/later");
+    cluster.run("umount ~/mnt").ok();
     wait_for("the second state to expire", || {
         let copied = json_of(
             &cluster.run("mirror dev ~/usb --keep 0 --json").code_is(14),
