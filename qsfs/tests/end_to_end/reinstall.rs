@@ -205,6 +205,8 @@ fn original_disks_that_return_end_the_loss_that_old_copies_have_caused() {
     }
     test.wait_for_backends(["a1 up", "a2 up", "a2 up", "a3 up"]);
     test.store("second");
+    // The writer would store the lost shards again.
+    test.admin("umount ~/mnt");
     // Both agents stop first, so that neither copy is repaired from the other original.
     test.0.daemons.stop("a1");
     test.0.daemons.stop("a3");
