@@ -320,6 +320,12 @@ impl AcceptArguments {
             !report.read_only || report.shared.is_some(),
             "{name} is mounted read-only here; run this on the machine of its writer, or unmount it if it has none"
         );
+        if !self.without_copies && report.shared.as_ref().is_some_and(|shared| !shared.leads) {
+            return Err(unused_copy(&format!(
+                "this mount may have the missing data, but only the cache of the leading mount is used. First let this \
+                 machine lead, with `qsfs volume handover {name} MACHINE`"
+            )));
+        }
         Ok(call_with_progress(
             "saving",
             &mount,
