@@ -137,7 +137,7 @@ fn an_extraction_passes_a_lost_journal_and_marks_the_older_files() {
     };
     let before = push("for f in still grown anew; do echo 1 > $f; done");
     let lost = push("mkdir unknown && echo 2 >> grown && echo 2 > gone");
-    push(
+    let last = push(
         "mkdir later && for f in later/file unknown/orphan anew; do echo 3 > $f; done && echo 3 >> grown",
     );
     cluster.kill("client");
@@ -176,4 +176,11 @@ fn an_extraction_passes_a_lost_journal_and_marks_the_older_files() {
         .run(&format!("extract {from} --to ~/exact --state {state}"))
         .ok();
     cluster.shell("cmp exact/still exact/anew && test ! -e exact/later");
+    // After a recovery, the later journals can only be reached by their name.
+    cluster
+        .run(&format!(
+            "extract {from} --to ~/named --state journal-{last}"
+        ))
+        .code_is(14);
+    cluster.shell("cmp out/later/file named/later/file");
 }

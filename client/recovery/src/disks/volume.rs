@@ -152,7 +152,15 @@ impl VolumeDisks {
             remarks = vec![StateRemark::EmptyHistorySkipped];
         }
         let head = chain.spans.last().map(|span| (span.id, span.epoch));
-        if wanted == WantedState::Newest && self.pass_gaps(&mut state, &search, &chain)? {
+        let may_pass_gaps = match wanted {
+            WantedState::Newest => true,
+            WantedState::Journal(id, _) => search
+                .beyond_gaps(&chain)
+                .last()
+                .is_some_and(|last| last.id == id),
+            WantedState::SetAside(..) | WantedState::Time(_) => false,
+        };
+        if may_pass_gaps && self.pass_gaps(&mut state, &search, &chain)? {
             chain.newer = Some(StateRemark::GapsPassed {
                 exact: head.map(|(id, _)| id),
             });
@@ -160,7 +168,7 @@ impl VolumeDisks {
             return Err(self.why_no_state(chain));
         }
         let head = head.unwrap_or_default();
-        if matches!(wanted, WantedState::Journal(id, _) if id != head.0) {
+        if state.gaps.is_none() && matches!(wanted, WantedState::Journal(id, _) if id != head.0) {
             return Err(self.why_no_state(chain));
         }
         if wanted == WantedState::Newest {
