@@ -162,9 +162,9 @@ fn a_newer_version_is_refused_by_name() {
     let state = golden_state();
     let namespace = Namespace::open(&state.path().join("names")).unwrap();
     let mut record = Operation::new(1, time(1), set_xattr("user.a", XattrMode::Any)).encode();
-    record[0] = 7;
+    record[0] = 8;
     let refused = namespace.replay(&record).unwrap_err().to_string();
-    assert!(refused.contains("has version 7"), "{refused}");
-    let refused = namespace.load().unwrap().rows(&[7]).unwrap_err();
-    assert!(matches!(refused, NamespaceError::Batch { version: 7 }));
+    assert!(refused.contains("has version 8"), "{refused}");
+    let refused = namespace.load().unwrap().rows(&[8]).unwrap_err();
+    assert!(matches!(refused, NamespaceError::Batch { version: 8 }));
 }
