@@ -188,7 +188,7 @@ impl TreeComparison {
                 if matches!(
                     error.kind(),
                     ErrorKind::NotFound | ErrorKind::NotADirectory | ErrorKind::PermissionDenied
-                ) || self.has_changed(path) =>
+                ) || (self.has_changed(path) && !self.is_loss(path, &error)) =>
             {
                 Ok(None)
             }
@@ -211,6 +211,18 @@ impl TreeComparison {
             });
         }
         Ok(found)
+    }
+
+    /// Whether an error says that the stored contents are lost. A recent change does not explain an I/O error if both
+    /// trees have the same version of the file.
+    fn is_loss(&self, path: &Path, error: &io::Error) -> bool {
+        let version = |root: &Path| {
+            let file = root.join(path).symlink_metadata().ok()?;
+            Some((file.ino(), file.ctime(), file.ctime_nsec()))
+        };
+        let live = self.live.as_ref().unwrap_or(&self.copy);
+        error.raw_os_error() == Some(libc::EIO)
+            && version(&self.copy).is_some_and(|copy| version(live) == Some(copy))
     }
 
     /// Whether the live file was changed, removed, moved here with its directory, or is hidden by another filesystem.
@@ -260,6 +272,30 @@ mod tests {
     #![expect(clippy::unwrap_used, reason = "tests")]
 
     use super::*;
+
+    /// A drill passed although no file could be read, because they had been written a few seconds before it.
+    #[test]
+    fn an_io_error_fails_unless_the_live_file_is_another_version() {
+        let [copy, other] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+        for root in [&copy, &other] {
+            std::fs::write(root.path().join("a"), "one").unwrap();
+        }
+        let fails = |live: Option<&Path>| {
+            let comparison = TreeComparison {
+                copy: copy.path().into(),
+                live: live.map(Path::to_owned),
+                since: UNIX_EPOCH,
+                sample: 1,
+            };
+            let unreadable = |_: &Path| Err::<(), _>(io::Error::from_raw_os_error(libc::EIO));
+            comparison
+                .same(Path::new("a"), "content", unreadable)
+                .is_err()
+        };
+        assert!(fails(Some(copy.path())));
+        assert!(fails(None));
+        assert!(!fails(Some(other.path())));
+    }
 
     #[test]
     fn a_difference_fails_unless_the_live_file_is_newer() {
