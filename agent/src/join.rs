@@ -11,7 +11,7 @@
 
 use crate::backends::attached::inspect;
 use crate::backends::notes::{BackendNotes, random_secret};
-use crate::backends::returning::ReturningDisk;
+use crate::backends::returning::{ReturningDisk, describe_former_tails};
 use crate::backends::{attached, hosted};
 use crate::config::{AgentConfig, AgentDir, CONFIG_VERSION, HostedConfig};
 use crate::control::quiet;
@@ -159,6 +159,9 @@ impl PendingJoin {
             if let Some(disk) = disk {
                 let (former, mut fate) = disk.plan(&known, &mut self.config, &mut backend)?;
                 fate += &disk.warn_of_unused_data(client, former.as_ref()).await?;
+                if disks[index + 1..].iter().all(Option::is_none) {
+                    fate += &describe_former_tails(client);
+                }
                 if let Some(former) = former {
                     let claimant = Claimant {
                         client,

@@ -34,6 +34,7 @@ use tokio::task::block_in_place;
 
 /// The prefix of a state that is named after its newest journal.
 const JOURNAL_PREFIX: &str = "journal-";
+const BEFORE_TAKEOVER: &str = "before-takeover";
 
 /// How a user names an earlier state on the disks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -42,6 +43,8 @@ pub(crate) enum DiskState {
     Retained(StateName),
     /// Reaches the states of a history that the volume has left.
     Journal(DatafileId),
+    /// The last state of the cluster that the newest takeover, recovery or restore has replaced, with its tail.
+    BeforeTakeover,
 }
 
 impl FromStr for DiskState {
@@ -51,6 +54,7 @@ impl FromStr for DiskState {
         let lower = text.trim().to_lowercase();
         match lower.strip_prefix(JOURNAL_PREFIX).map(str::parse) {
             Some(Ok(id)) => Ok(Self::Journal(DatafileId(id))),
+            _ if lower == BEFORE_TAKEOVER => Ok(Self::BeforeTakeover),
             _ => text.parse().map(Self::Retained),
         }
     }
@@ -324,9 +328,22 @@ impl OpenDisks {
             .is_set_aside(self.given.kit.volume_id, state.number)?)
     }
 
+    fn before_takeover(&self) -> anyhow::Result<WantedState> {
+        let label = self.given.label.as_ref();
+        let start = label.map(|label| label.state().restarted_at_s());
+        match start.transpose()? {
+            Some(epoch @ 1..) => Ok(WantedState::last_before(Epoch(epoch))),
+            _ => {
+                let text = "these disks know of no takeover; leave out the state to get their newest files";
+                Err(CommandError::new(ErrorKind::NotFound, text).into())
+            }
+        }
+    }
+
     async fn resolve(&self, state: DiskState) -> anyhow::Result<WantedState> {
         let name = match state {
             DiskState::Journal(id) => return Ok(WantedState::Journal(id, Epoch(u64::MAX))),
+            DiskState::BeforeTakeover => return self.before_takeover(),
             DiskState::Retained(name) => name,
         };
         if let (StateName::Number(_), Some(mirror)) = (name, self.mirrors.first()) {
@@ -475,6 +492,7 @@ mod tests {
             Some(DiskState::Journal(DatafileId(12)))
         );
         assert_eq!(parse("12"), retained(StateName::Number(12)));
+        assert_eq!(parse("Before-Takeover"), Some(DiskState::BeforeTakeover));
         assert_eq!(parse("1970-01-01T00:01"), retained(StateName::Time(60_000)));
         assert_eq!(parse("journal-"), None);
     }

@@ -44,7 +44,7 @@ pub(crate) struct ExtractArguments {
     /// Only list the files in each PATH, the snapshots and the retained states
     #[arg(long, conflicts_with = "to")]
     list: bool,
-    /// Take an earlier state instead of the newest one: a time (UTC), or a name from --list
+    /// Take an earlier state instead of the newest one: a time (UTC), a name from --list, or before-takeover
     #[arg(long, value_name = "STATE")]
     state: Option<DiskState>,
     /// Print JSON

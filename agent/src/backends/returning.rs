@@ -10,11 +10,13 @@
 use crate::AgentError;
 use crate::backends::hosted::{self, BackendMarker, MARKER_FILE, PIECES_DIR};
 use crate::backends::notes::RejoinFile;
+use crate::backends::tails::sweep::restored_epoch;
 use crate::config::{AgentConfig, AgentDir, HostedConfig};
 use crate::metad::claims::Claimant;
 use crate::scrub::presence;
 use qsfs_proto::api::{Backend, Intent, LABEL_FILE, MetadError};
 use qsfs_proto::client::MetadClient;
+use qsfs_proto::clock::format_utc;
 use qsfs_proto::units;
 use qsfs_zstor::id::{ClusterId, DatafileId, VolumeId};
 use std::fmt::Write as _;
@@ -25,6 +27,18 @@ use std::path::{Path, PathBuf};
 const ASSUMED_DELAY_S: u32 = 7 * 86_400;
 /// The files of a backend that has never had a shard are not longer than this.
 const EMPTY_FILE_BYTES_MAX: u64 = 64 << 10;
+
+/// Points to the tails that the cluster has not continued. Without its system disk, no mount of this machine can.
+pub(crate) fn describe_former_tails(client: &MetadClient) -> String {
+    match restored_epoch(client) {
+        0 => String::new(),
+        start_s => format!(
+            "\nthe takeover or recovery of {} may lack the last changes that this machine has written. Its disks keep \
+             them for 30 days after that, and `qsfs extract --state before-takeover` gets them",
+            format_utc(start_s.saturating_mul(1_000))
+        ),
+    }
+}
 
 /// A directory with the marker of a backend of this cluster.
 #[derive(Debug, Clone)]

@@ -2,7 +2,11 @@
 //!
 //! While the push that has replaced a segment would not survive the loss of another location, the segment may be all
 //! that `qsfs extract` finds of its changes. The oldest segments continue the safe state, so they come first.
+//!
+//! After a takeover or a restore, an older segment may have changes that the new writer has never seen. It stays for as
+//! long as unknown pieces do.
 
+use super::sweep::restored_epoch;
 use qsfs_proto::api::{MetadError, SegmentId};
 use qsfs_proto::client::MetadClient;
 use qsfs_proto::status::FindingKind;
@@ -70,10 +74,11 @@ impl KeptSegments {
                 .safe_state
                 .as_ref()
                 .is_some_and(|safe| safe.time_ms.is_none());
-        let until = match volume.set_aside {
+        let set_aside = volume.set_aside.map_or(0, |aside| aside.epoch);
+        let until = match set_aside.max(restored_epoch(client)) {
             _ if is_exposed || is_unknown => Epoch(u64::MAX),
-            Some(aside) => Epoch(aside.epoch),
-            None => return Ok(Self::default()),
+            0 => return Ok(Self::default()),
+            epoch => Epoch(epoch),
         };
         // The kept segments of all backends take at most half of what a storage limit leaves to tails.
         let limits = client.storage_limits(Some(id)).await?;

@@ -41,6 +41,16 @@ pub enum WantedState {
     Time(u64),
 }
 
+impl WantedState {
+    /// Stands for the head of a state that was left behind, if nobody has noted that head.
+    pub(super) const ANY_JOURNAL: DatafileId = DatafileId(u64::MAX);
+
+    /// The newest state that the writers before this epoch have left, with its tail.
+    pub const fn last_before(epoch: Epoch) -> Self {
+        Self::SetAside(Self::ANY_JOURNAL, Epoch(epoch.0.saturating_sub(1)))
+    }
+}
+
 /// What the label of the cluster says about a volume. The default stands for no label.
 #[derive(Debug, Clone, Default)]
 pub struct LabelFacts {
@@ -208,7 +218,9 @@ impl JournalSearch {
         }
         let Some(newest) = newest else {
             return match wanted {
-                WantedState::Newest => Ok(Vec::new()),
+                WantedState::Newest | WantedState::SetAside(WantedState::ANY_JOURNAL, _) => {
+                    Ok(Vec::new())
+                }
                 _ => Err(DiskError::NoSuchState),
             };
         };

@@ -188,7 +188,10 @@ impl VolumeDisks {
             }
             remarks.extend(search.other_history(&chain.spans, label).await?);
         } else {
-            let is_behind = matches!(wanted, WantedState::SetAside(id, _) if id != head.0);
+            let is_behind = matches!(
+                wanted,
+                WantedState::SetAside(id, _) if id != head.0 && id != WantedState::ANY_JOURNAL
+            );
             let behind = is_behind.then_some(StateRemark::NewerChangesElsewhere);
             remarks.extend(missing_changes(chain.newer, state.tail, false).or(behind));
         }

@@ -16,7 +16,7 @@ const ALBUM: Album = Album {
 /// At this rate, a photo takes more than eight seconds.
 const SLOW_MBIT: f64 = 1.0;
 /// An agent deletes a segment after two searches, which are a minute apart.
-const BEYOND_SWEEPS: Duration = Duration::from_secs(130);
+pub(super) const BEYOND_SWEEPS: Duration = Duration::from_secs(130);
 const ABSENT: &[&str] = &["down", "lost"];
 
 /// Stores so many photos at both homes, and returns their numbers.

@@ -1,5 +1,6 @@
 //! What the losing side of a takeover has pushed stays on its disks, is reported, and can be exported.
 
+use super::absence::BEYOND_SWEEPS;
 use super::album::Album;
 use super::household::{BEYOND_TIMERS, HomeLayout, Household};
 use super::machine::{Machine, Site, join};
@@ -371,4 +372,44 @@ fn shards_that_the_losing_side_has_deleted_are_rebuilt_without_a_scrub() {
     household
         .run(Par, "fsck photos --kit ~/photos.kit --read-data")
         .ok();
+}
+
+/// The agent of a reinstalled main home deleted the tail that had the only copy of the last files.
+#[test]
+fn a_tail_that_only_the_reinstalled_loser_had_is_kept_and_can_be_extracted() {
+    let Some(site) = Site::new() else { return };
+    let [mut ams, mut par] = two_homes(&site);
+    wait_until_healthy(&ams);
+    par.shut_down();
+    ALBUM.add(&ams.mount(), 1);
+    let extract = |ams: &Machine, options: &str| {
+        let target = ams.dir().join("extracted");
+        drop(fs::remove_dir_all(&target));
+        let line = "extract --kit ~/photos.kit --from @/a --from @/b --to @/extracted";
+        let output = ams.run(&format!("{line} {options}"));
+        let found = ALBUM.read(&target).complete;
+        holds(found.contains(&1), output.stdout + &output.stderr)
+    };
+    wait_for("the photo in the tail", || extract(&ams, ""));
+    ams.run("extract --kit ~/photos.kit --from @/a --list --state before-takeover")
+        .fails_naming(&["no takeover"]);
+    ams.power_off();
+    for system in ["data", ".local", ".config"] {
+        drop(fs::remove_dir_all(ams.dir().join(system)));
+    }
+
+    par.power_on();
+    wait_for_success("the takeover", || par.run("takeover --data @/data --apply"));
+    let token = par.run("--local-admin=@/data/metad token create --role metad --ttl 1d");
+    let printed = ams.set_up(&join(token.ok().stdout.trim(), "ams"), "qsfs join ");
+    assert_has(&printed, &["--state before-takeover"]);
+    assert!(ALBUM.read(&par.mount()).complete.is_empty());
+    ALBUM.add(&par.mount(), 2);
+    wait_for_success("a push", || par.run("sync @-mount"));
+    std::thread::sleep(BEYOND_SWEEPS);
+    extract(&ams, "--state before-takeover").unwrap();
+    assert_eq!(
+        ALBUM.read(&ams.dir().join("extracted")).complete,
+        [1].into()
+    );
 }
