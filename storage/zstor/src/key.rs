@@ -7,6 +7,7 @@
 //! and so is the expanded AES key inside AWS-LC.
 
 use crate::id::{DatafileId, Epoch, KeyId, Salt, Stream, VolumeId};
+use crate::piece::array;
 use zeroize::Zeroizing;
 
 /// Context of the AES-256-GCM key of one encoding attempt. It must never be used for anything else.
@@ -141,6 +142,17 @@ impl ObjectIds {
         out[40..48].copy_from_slice(&self.epoch.0.to_le_bytes());
         out[48] = stream_byte(self.stream);
         out
+    }
+
+    /// Inverse of [`ObjectIds::to_bytes`].
+    pub(crate) fn from_bytes(bytes: &[u8; Self::BYTES]) -> Option<Self> {
+        Some(Self {
+            volume: VolumeId::from_bytes(array(bytes, 0)),
+            salt: Salt::from_bytes(array(bytes, 16)),
+            datafile: DatafileId(u64::from_le_bytes(array(bytes, 32))),
+            epoch: Epoch(u64::from_le_bytes(array(bytes, 40))),
+            stream: stream_from_byte(bytes[48])?,
+        })
     }
 }
 

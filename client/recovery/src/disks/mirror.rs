@@ -66,13 +66,6 @@ struct OpenObject {
     opener: ChunkOpener,
 }
 
-/// Returns the chunk size and the plaintext size in a header that is not authenticated yet.
-fn claimed_sizes(start: &[u8]) -> Option<(u32, u64)> {
-    let chunk_bytes = u32::from_le_bytes(*start.get(12..)?.first_chunk()?);
-    let plain_bytes = u64::from_le_bytes(*start.get(16..)?.first_chunk()?);
-    Some((chunk_bytes, plain_bytes))
-}
-
 /// What the first bytes of an object have given.
 enum HeaderRead {
     Open(Box<OpenObject>),
@@ -93,26 +86,18 @@ impl OpenObject {
             epoch: name.epoch,
             salt: Salt::from_bytes([0; 16]),
         };
-        let decode = |start: Bytes| {
-            let (chunk_bytes, plain_bytes) = claimed_sizes(&start)?;
-            let ids = ObjectHeader::encryption_ids(&ids, &start);
-            for key in key.generations().rev() {
-                match ObjectHeader::decode(&key, &ids, chunk_bytes, plain_bytes, &start) {
-                    Ok(header) => {
-                        let opener = ChunkOpener::new(&key, &ids);
-                        return Some(HeaderRead::Open(Box::new(Self {
-                            name,
-                            header,
-                            opener,
-                        })));
-                    }
-                    Err(ObjectError::Length { want, .. }) if want as u64 <= name.bytes() => {
-                        return Some(HeaderRead::Longer(want as u64));
-                    }
-                    Err(_) => {}
-                }
+        let decode = |start: Bytes| match ObjectHeader::open(key, &start) {
+            Ok((header, key)) if ObjectHeader::names(&ids, &start) => {
+                Some(HeaderRead::Open(Box::new(Self {
+                    name,
+                    opener: ChunkOpener::new(&key, header.ids()),
+                    header,
+                })))
             }
-            None
+            Err(ObjectError::Length { want, .. }) if want as u64 <= name.bytes() => {
+                Some(HeaderRead::Longer(want as u64))
+            }
+            _ => None,
         };
         let mut bytes = FIRST_BYTES.min(name.bytes());
         let mut is_first = true;

@@ -235,6 +235,28 @@ impl ObjectHeader {
             && decode_ids(bytes) == Self::encryption_ids(stripe, bytes).to_bytes()
     }
 
+    /// Authenticates a header without a record, and returns it with the generation of `key` that does so. The caller
+    /// must check that its ids are the wanted ones. If `bytes` are too few, the error says how many are needed.
+    #[doc(hidden)]
+    pub fn open(key: &VolumeKey, bytes: &[u8]) -> Result<(Self, VolumeKey), ObjectError> {
+        if bytes.len() < TABLE_AT {
+            return Err(ObjectError::Length {
+                got: bytes.len(),
+                want: TABLE_AT,
+            });
+        }
+        let ids = ObjectIds::from_bytes(&decode_ids(bytes)).ok_or(ObjectError::Magic)?;
+        let chunk_bytes = u32::from_le_bytes(array(bytes, 12));
+        let plain_bytes = u64::from_le_bytes(array(bytes, 16));
+        for key in key.generations().rev() {
+            match Self::decode(&key, &ids, chunk_bytes, plain_bytes, bytes) {
+                Err(ObjectError::Unauthentic) => {}
+                found => return Ok((found?, key)),
+            }
+        }
+        Err(ObjectError::Unauthentic)
+    }
+
     /// Decodes and authenticates a header. `ids`, `chunk_bytes` and `plain_bytes` come from the record or from a piece.
     /// `bytes` may continue after the header.
     pub fn decode(
