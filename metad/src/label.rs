@@ -187,6 +187,19 @@ impl ClusterLabel {
         State::new(self.kv())
     }
 
+    /// Notes for each of these volumes how many of its datafiles a recovery has not found.
+    #[doc(hidden)]
+    pub fn set_unrecorded(&mut self, counts: &BTreeMap<VolumeId, u64>) {
+        let mut state = self.state();
+        for (volume, datafiles) in counts {
+            state.set_unrecorded(*volume, *datafiles);
+        }
+        for (key, value) in state.into_changes().0 {
+            self.rows.retain(|(other, _)| other[..] != key[..]);
+            self.rows.extend(value.map(|value| (key.to_vec(), value)));
+        }
+    }
+
     /// Returns the secret of each recovery kit that may open the label, by volume.
     pub(crate) fn kit_secrets(&self) -> Result<BTreeMap<VolumeId, Secret>, KvError> {
         let state = self.state();

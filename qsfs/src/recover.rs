@@ -55,7 +55,7 @@ pub(crate) struct RecoverArguments {
 pub(crate) async fn run(arguments: RecoverArguments, cluster: Option<&Path>) -> anyhow::Result<()> {
     let sources = Sources::find(&arguments.from_backends)?;
     check_outside(&arguments.node.data(), &sources.directories)?;
-    let label = arguments.keys.open(&sources, cluster).await?;
+    let mut label = arguments.keys.open(&sources, cluster).await?;
     let answering = label.answering_metads().await?;
     if !answering.is_empty() {
         bail!(
@@ -100,6 +100,7 @@ pub(crate) async fn run(arguments: RecoverArguments, cluster: Option<&Path>) -> 
         }
         Decision::Apply => {
             let file = scratch.join("backup");
+            label.set_unrecorded(plan.unrecorded());
             write_backup(&label, plan, history, &file)?;
             backup::apply(file, &arguments.node, &arguments.keys, cluster).await?;
             if without_agents {
@@ -244,7 +245,7 @@ async fn make_plan(
     })
 }
 
-/// Warns if the given disks have changes of a volume that were not pushed. The agents delete them after the recovery.
+/// Warns if the given disks have changes of a volume that were not pushed. The recovered volume lacks them.
 fn tail_note(
     volume: &Volume,
     planned: &VolumePlan,
@@ -259,7 +260,7 @@ fn tail_note(
     (tail_ms / 1_000 > changed_ms / 1_000).then(|| {
         format!(
             "the disks also have changes up to {} that were not pushed. Only the writer's state directory brings them \
-             back; if that is lost, get them with `qsfs extract` before an agent reaches the new node",
+             back; if that is lost, get them with `qsfs extract` before you go on",
             format_utc(tail_ms)
         )
     })

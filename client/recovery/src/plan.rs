@@ -97,6 +97,7 @@ pub struct RecoveryPlan {
     heads: BTreeMap<VolumeId, Head>,
     /// The volumes with retention and those that the label lacks. Their records are not in `records`.
     recovered: Vec<RecoveredVolume>,
+    unrecorded: BTreeMap<VolumeId, u64>,
     is_complete: bool,
 }
 
@@ -128,6 +129,7 @@ impl RecoveryPlan {
             records: by_volume,
             heads,
             recovered: Vec::new(),
+            unrecorded: BTreeMap::new(),
             is_complete: true,
         }
     }
@@ -189,6 +191,7 @@ impl RecoveryPlan {
         }
         self.is_complete &= state.problems.is_empty();
         self.heads.insert(volume, state.head);
+        self.unrecorded.insert(volume, state.unrecorded);
         self.records.insert(volume, state.records);
         VolumePlan {
             source: RecordSource::Journals {
@@ -211,6 +214,12 @@ impl RecoveryPlan {
         } else {
             Decision::ShowOnly
         }
+    }
+
+    /// Returns for each volume with a kit how many of the datafiles that it uses get no record.
+    #[doc(hidden)]
+    pub const fn unrecorded(&self) -> &BTreeMap<VolumeId, u64> {
+        &self.unrecorded
     }
 
     /// Returns the records and heads of all volumes, for the backup that is restored.

@@ -52,6 +52,8 @@ pub struct Salvaged {
     pub notes: Vec<String>,
     /// What is missing, one sentence each.
     pub problems: Vec<String>,
+    /// The number of datafiles that the state uses, and that get no record.
+    pub unrecorded: u64,
 }
 
 /// A search for the newest state of one volume.
@@ -408,7 +410,10 @@ impl<'a> Search<'a> {
                     "datafile {id} has too few shards; `qsfs fsck` will list the affected files"
                 ));
             }
-            records.extend(chosen.and_then(|one| one.record.as_ref()));
+            match chosen.and_then(|one| one.record.as_ref()) {
+                Some(record) => records.push(record),
+                None => state.unrecorded += 1,
+            }
         }
         Ok(NewestState {
             state,

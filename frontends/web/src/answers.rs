@@ -44,6 +44,13 @@ pub(crate) fn safety(status: &Status) -> (StatusVerdict, String) {
                 "No. Some files of {names} cannot be read now, because too many disks are missing."
             ),
         )
+    } else if let Some(names) = names(status, |volume| volume.unrecorded > 0) {
+        (
+            Critical,
+            format!(
+                "No. Some files of {names} cannot be read, because a recovery has not found their contents."
+            ),
+        )
     } else if let Some(names) = names(status, is_late) {
         (
             Critical,

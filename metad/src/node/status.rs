@@ -107,6 +107,7 @@ struct StateView {
     segments: BTreeMap<qsfs_zstor::id::VolumeId, Vec<TailSegment>>,
     stranded: BTreeMap<qsfs_zstor::id::VolumeId, Vec<StrandedReport>>,
     mirrors: BTreeMap<qsfs_zstor::id::VolumeId, Vec<MirrorReport>>,
+    unrecorded: BTreeMap<qsfs_zstor::id::VolumeId, u64>,
     unsearched: Vec<Backend>,
     fork_findings: Vec<Finding>,
     safe_state_findings: BTreeMap<qsfs_zstor::id::VolumeId, Vec<Finding>>,
@@ -217,6 +218,7 @@ fn state_view(state: &State<&Rows>, now_ms: u64) -> Result<StateView, KvError> {
     let mut segments = BTreeMap::new();
     let mut stranded = BTreeMap::new();
     let mut mirrors = BTreeMap::new();
+    let mut unrecorded = BTreeMap::new();
     let mut set_aside = BTreeMap::new();
     let mut safe_state_findings = BTreeMap::new();
     for volume in state.volumes()? {
@@ -229,6 +231,7 @@ fn state_view(state: &State<&Rows>, now_ms: u64) -> Result<StateView, KvError> {
         segments.insert(volume.id, state.tail(volume.id)?.log.segments);
         stranded.insert(volume.id, state.stranded_reports(volume.id)?);
         mirrors.insert(volume.id, state.mirror_reports(volume.id)?);
+        unrecorded.insert(volume.id, state.unrecorded(volume.id)?);
         let totals = state.volume_totals(volume.id)?;
         let recovery = state.volume_recovery(volume.id)?;
         kits.push(VolumeKit {
@@ -264,6 +267,7 @@ fn state_view(state: &State<&Rows>, now_ms: u64) -> Result<StateView, KvError> {
         segments,
         stranded,
         mirrors,
+        unrecorded,
         unsearched: state.unsearched_backends()?,
         fork_findings: stranded::find_in_forks(state)?,
         safe_state_findings,
@@ -425,6 +429,7 @@ fn assemble(
             state.retention.add_to(volume.id, &mut inputs.status);
             inputs.status.set_aside = state.set_aside.get(&volume.id).copied();
             inputs.status.mirrors = state.mirrors.get(&volume.id).cloned().unwrap_or_default();
+            inputs.status.unrecorded = state.unrecorded.get(&volume.id).copied().unwrap_or(0);
             let (left, limited_by) = domains.apply(inputs.status.loss_budget);
             inputs.status.may_still_fail = Some(left);
             inputs.status.limited_by = limited_by;
@@ -642,6 +647,7 @@ fn volume_inputs(
             mirrors: Vec::new(),
             set_aside: None,
             tail_absent: false,
+            unrecorded: 0,
             safe_state: view.safe_states.get(&volume.id).cloned(),
             loss_budget: health.budget().unwrap_or(untouched),
             may_still_fail: None,

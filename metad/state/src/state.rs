@@ -53,6 +53,7 @@ mod tails;
 mod time_correction;
 pub mod tokens;
 pub mod tombstones;
+mod unrecorded;
 pub(crate) mod volume_rows;
 pub mod volumes;
 
@@ -461,6 +462,11 @@ fn mutate<K: Kv>(
             epoch,
             datafiles,
         } => accepted_losses::accept(state, (*volume, *epoch), datafiles),
+        Mutation::ReportUnrecorded {
+            volume,
+            epoch,
+            datafiles,
+        } => unrecorded::report(state, (*volume, *epoch), *datafiles),
         Mutation::AbandonStripes {
             volume,
             epoch,

@@ -128,6 +128,9 @@ table!(mutations: Mutation;
         volume: own(), epoch: Epoch(1), records: vec![], head: None,
     };
     Mutation::AcceptLoss { .. } => VOLUME, Mutation::AcceptLoss { volume: own(), epoch: Epoch(1), datafiles: vec![] };
+    Mutation::ReportUnrecorded { .. } => VOLUME, Mutation::ReportUnrecorded {
+        volume: own(), epoch: Epoch(1), datafiles: 1,
+    };
     Mutation::ReleaseDatafiles { .. } => VOLUME, Mutation::ReleaseDatafiles {
         volume: own(), epoch: Epoch(1), datafiles: vec![DatafileId(1)],
     };

@@ -85,6 +85,7 @@ wire_oneof!(Mutation in mutation;
         CommitDatafiles = CommitDatafiles { volume, epoch, records, head },
         ReleaseDatafiles = ReleaseDatafiles { volume, epoch, datafiles },
         AcceptLoss = AcceptLoss { volume, epoch, datafiles },
+        ReportUnrecorded = ReportUnrecorded { volume, epoch, datafiles },
         SwapShard = SwapShard { volume, datafile, shard, from, to, version },
         ReportShards = ReportShards { reports },
         RegisterAgent = RegisterAgent { location, node },

@@ -524,6 +524,7 @@ wire_struct!(VolumeStatus {
     safe_state,
     set_aside,
     tail_absent,
+    unrecorded,
     mirrors,
     name,
     policy,

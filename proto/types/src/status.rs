@@ -201,6 +201,9 @@ pub struct VolumeStatus {
     /// A part of the tail may be only on an absent disk. Its size is not known, so `at_risk_unknown` is set too.
     #[serde(default)]
     pub tail_absent: bool,
+    /// Datafiles that files use, and of which a recovery has found nothing. `unreadable` does not count them.
+    #[serde(default)]
+    pub unrecorded: u64,
 }
 
 impl VolumeStatus {

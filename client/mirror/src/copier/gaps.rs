@@ -76,6 +76,16 @@ impl Copier {
         }
     }
 
+    /// Whether the files use datafiles without a record. No state names these as a gap, so any earlier state may have
+    /// their last copy.
+    async fn lacks_records(&self) -> Result<bool, MirrorError> {
+        let metad = &self.source.metad;
+        let name = metad.volume_by_id(self.mirror.volume).await?.name;
+        let volumes = metad.status().await?.volumes;
+        let volume = volumes.iter().find(|one| one.name == name.as_str());
+        Ok(volume.is_none_or(|volume| volume.unrecorded > 0))
+    }
+
     /// Returns the states that must stay because of a gap. `expired` is sorted.
     pub(super) async fn states_before_gaps(
         &self,
@@ -84,6 +94,9 @@ impl Copier {
         let mut kept = BTreeSet::new();
         if expired.is_empty() {
             return Ok(kept);
+        }
+        if self.lacks_records().await? {
+            return Ok(expired.iter().copied().collect());
         }
         let files: Vec<_> = self.holdings.catalog.states.keys().rev().copied().collect();
         let by_list = self.survey(files.clone()).await?.gaps;

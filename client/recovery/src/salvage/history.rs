@@ -230,6 +230,7 @@ impl Salvage<'_> {
             }
             // A lost datafile keeps the record of the backup, so that it is reported and can be repaired.
             present.extend(newest.used.iter().filter(|id| records.contains_key(id)));
+            newest.state.unrecorded = newest.used.difference(&present).count() as u64;
             let time_ms = newest.state.time_s.unsigned_abs().saturating_mul(1_000);
             let volume = Volume {
                 head,

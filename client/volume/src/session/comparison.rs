@@ -185,7 +185,7 @@ pub(super) async fn give_saved(
     namespace: &Arc<Namespace>,
 ) -> Result<(Vec<EncodingRecord>, LostContents), MountError> {
     if missing.is_empty() {
-        return Ok(Default::default());
+        return Ok((Vec::new(), LostContents::none()));
     }
     let store = &context.store;
     let media = Arc::clone(store.media());

@@ -3,14 +3,16 @@
 use super::mount::Mount;
 use crate::compaction::CompactionError;
 use crate::compaction::rescue::{HitExtents, RescueTotals};
+use crate::push::COMMIT_DEADLINE;
 use crate::push::policy::can_meet_policy;
 use crate::push::transfer::TransferContext;
-use qsfs_proto::api::MetadError;
+use qsfs_proto::api::{MetadError, Mutation};
 use qsfs_zstor::id::{DatafileId, Stream};
 use qsfs_zstor::record::ShardState;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+use tokio::task::block_in_place;
 use tokio_util::sync::CancellationToken;
 
 /// The most datafiles that one round rescues, so that the writer's other repairs get their turn.
@@ -51,6 +53,41 @@ impl LostDatafiles {
                 }
             }
         }
+    }
+}
+
+/// Keeps metad informed of the number of used datafiles without a record.
+#[derive(Default)]
+pub(super) struct UnrecordedReporter {
+    /// The start of the cluster that has got a number, and that number.
+    sent: Option<(u64, u64)>,
+}
+
+impl UnrecordedReporter {
+    /// Spares a cluster that was never restored the report that nothing is missing.
+    pub(super) const fn routine() -> Self {
+        Self { sent: Some((0, 0)) }
+    }
+
+    pub(super) async fn report(
+        &mut self,
+        context: &TransferContext,
+        mount: &Mount,
+    ) -> Result<(), MetadError> {
+        let began_anew = context.cluster.began_anew();
+        let unpushed_since_ms = mount.store.at_risk().oldest_ms;
+        let count = block_in_place(|| mount.still_lost().settled_count(unpushed_since_ms));
+        let Some(datafiles) = count.filter(|count| self.sent != Some((began_anew, *count))) else {
+            return Ok(());
+        };
+        let report = Mutation::ReportUnrecorded {
+            volume: context.volume,
+            epoch: context.epoch.get(),
+            datafiles,
+        };
+        context.cluster.mutate(report, COMMIT_DEADLINE).await?;
+        self.sent = Some((began_anew, datafiles));
+        Ok(())
     }
 }
 

@@ -2,7 +2,7 @@
 //!
 //! Every loss is an entry in the log of metad, so nothing is asked while that log stands still.
 
-use super::damage::RoutineRescue;
+use super::damage::{RoutineRescue, UnrecordedReporter};
 use super::mount::Mount;
 use crate::push::lost_shards::{StoreAgainError, store_again};
 use crate::push::transfer::TransferContext;
@@ -29,6 +29,7 @@ struct Healing {
     /// The local datafiles that could not be stored again, with the time of the next attempt and the further pauses.
     retries: BTreeMap<DatafileId, (Instant, Backoff)>,
     rescue: RoutineRescue,
+    unrecorded: UnrecordedReporter,
 }
 
 /// Runs until the future is dropped.
@@ -38,6 +39,7 @@ pub(super) async fn run(context: TransferContext, mount: Arc<Mount>) {
         mount,
         retries: BTreeMap::new(),
         rescue: RoutineRescue::default(),
+        unrecorded: UnrecordedReporter::routine(),
     };
     let mut seen_index = None;
     let mut last_round_at = None;
@@ -99,6 +101,10 @@ impl Healing {
                     self.heal(record).await;
                 }
             }
+        }
+        // Metadata nodes of an earlier version refuse this report.
+        if let Err(error) = self.unrecorded.report(&self.context, &self.mount).await {
+            tracing::debug!(%error, "cannot report the datafiles without a record");
         }
         self.retries.retain(|id, _| lost.contains(id));
         self.rescue

@@ -3,6 +3,7 @@
 
 use crate::error::MountError;
 use qsfs_fs::namespace::{Ino, Namespace, NamespaceError};
+use qsfs_proto::clock::now_ms;
 use qsfs_zstor::id::DatafileId;
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
@@ -24,21 +25,36 @@ pub(super) struct LostContents {
     datafiles: BTreeMap<DatafileId, u64>,
     /// Some of the files that use the lost datafiles.
     files: Vec<PathBuf>,
+    /// When the records were compared with the files, or a datafile was last removed here, in ms since the epoch.
+    /// `None` until the first comparison.
+    changed_ms: Option<u64>,
 }
 
 impl LostContents {
+    /// The result of a comparison that has found nothing missing.
+    pub(super) fn none() -> Self {
+        Self {
+            changed_ms: Some(now_ms()),
+            ..Self::default()
+        }
+    }
+
     /// Finds files with contents in these datafiles.
     pub(super) async fn find(
         datafiles: BTreeMap<DatafileId, u64>,
         namespace: &Arc<Namespace>,
     ) -> Result<Self, MountError> {
         if datafiles.is_empty() {
-            return Ok(Self::default());
+            return Ok(Self::none());
         }
         let namespace = Arc::clone(namespace);
         let find = move || -> Result<Self, NamespaceError> {
             let files = files_in(&namespace, &datafiles)?;
-            Ok(Self { datafiles, files })
+            Ok(Self {
+                datafiles,
+                files,
+                ..Self::none()
+            })
         };
         let found = tokio::task::spawn_blocking(find).await;
         let lost = found.map_err(|error| MountError::Task(error.to_string()))??;
@@ -50,7 +66,23 @@ impl LostContents {
 
     /// Removes datafiles that no file uses any more.
     pub(super) fn retain(&mut self, is_live: impl Fn(DatafileId) -> bool) {
+        let before = self.datafiles.len();
         self.datafiles.retain(|id, _| is_live(*id));
+        if self.datafiles.len() < before {
+            self.changed_ms = Some(now_ms());
+        }
+    }
+
+    pub(super) fn contains(&self, id: DatafileId) -> bool {
+        self.datafiles.contains_key(&id)
+    }
+
+    /// Returns the number of lost datafiles for metad, if it is known. `unpushed_since_ms` is the time of the oldest
+    /// change that is not pushed. A loss ends only when the changes that have ended it are pushed.
+    pub(super) fn settled_count(&self, unpushed_since_ms: Option<u64>) -> Option<u64> {
+        let changed_ms = self.changed_ms?;
+        let is_pushed = unpushed_since_ms.is_none_or(|since_ms| since_ms > changed_ms);
+        (is_pushed || !self.datafiles.is_empty()).then_some(self.datafiles.len() as u64)
     }
 
     /// Returns a message for users about the lost contents, or `None` if nothing is lost.
@@ -74,7 +106,7 @@ impl LostContents {
         }
         text.push_str(
             ". If the machine that wrote them still has its cache, mount the volume there for writing. Otherwise \
-             restore or remove these files",
+             `qsfs fsck` names all files and the next step",
         );
         Some(text)
     }

@@ -249,11 +249,14 @@ impl Mount {
 
     /// Returns a message for users about missing journals or lost file contents, or `None` if nothing is missing.
     pub(super) fn missing(&self) -> Option<String> {
-        self.gap.clone().or_else(|| {
-            let mut lost = self.lost.lock();
-            lost.retain(|id| !matches!(self.namespace().live_bytes(id), Ok(0)));
-            lost.text()
-        })
+        self.gap.clone().or_else(|| self.still_lost().text())
+    }
+
+    /// Returns the contents without a record that files or snapshots still use.
+    pub(super) fn still_lost(&self) -> parking_lot::MutexGuard<'_, LostContents> {
+        let mut lost = self.lost.lock();
+        lost.retain(|id| !matches!(self.namespace().live_bytes(id), Ok(0)));
+        lost
     }
 }
 

@@ -289,6 +289,7 @@ fn describe<K: Kv>(
         | Mutation::SwapShard { .. }
         | Mutation::ReportShards { .. }
         | Mutation::ReportRewrite { .. }
+        | Mutation::ReportUnrecorded { .. }
         | Mutation::RegisterAgent { .. }
         | Mutation::RegisterBackend { .. }
         | Mutation::SetTailLog { .. }

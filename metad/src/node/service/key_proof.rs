@@ -43,6 +43,7 @@ fn lease_use<'a>(
         | Mutation::ReleaseLease { volume, epoch }
         | Mutation::CommitDatafiles { volume, epoch, .. }
         | Mutation::AcceptLoss { volume, epoch, .. }
+        | Mutation::ReportUnrecorded { volume, epoch, .. }
         | Mutation::ReleaseDatafiles { volume, epoch, .. }
         | Mutation::AbandonStripes { volume, epoch, .. }
         | Mutation::RotateKey { volume, epoch, .. }

@@ -118,6 +118,9 @@ fn describe(mutation: &Mutation) -> (&'static str, Ids<'_>) {
             ("release_datafiles", ids)
         }
         Mutation::AcceptLoss { volume, epoch, .. } => ("accept_loss", of_writer(volume, epoch)),
+        Mutation::ReportUnrecorded { volume, epoch, .. } => {
+            ("report_unrecorded", of_writer(volume, epoch))
+        }
         Mutation::AbandonStripes { volume, epoch, .. } => {
             ("abandon_stripes", of_writer(volume, epoch))
         }

@@ -103,6 +103,7 @@ fn danger<K: Kv>(state: &State<K>, mutation: &Mutation) -> Result<Option<&'stati
         | Mutation::ReleaseLease { .. }
         | Mutation::CommitDatafiles { .. }
         | Mutation::AcceptLoss { .. }
+        | Mutation::ReportUnrecorded { .. }
         | Mutation::ReleaseDatafiles { .. }
         | Mutation::AbandonStripes { .. }
         | Mutation::ReplaceRecord { .. }

@@ -266,6 +266,8 @@ fn check_datafiles(volume: &VolumeInputs, damaged: u64, found: &mut Vec<Finding>
             StatusVerdict::Critical,
             text,
         ));
+    } else if status.unrecorded > 0 {
+        found.push(unrecorded_data(status));
     }
     if status.below_policy > 0 {
         let (severity, what) = if status.loss_budget.backends == 0 {
@@ -283,6 +285,22 @@ fn check_datafiles(volume: &VolumeInputs, damaged: u64, found: &mut Vec<Finding>
         let text = format!("{datafiles} are below the policy {policy}: {what}");
         found.push(Finding::new(FindingKind::PolicyBelow, name, severity, text));
     }
+}
+
+fn unrecorded_data(status: &VolumeStatus) -> Finding {
+    let name = &status.name;
+    let text = format!(
+        "files of {name} use {} that a recovery has not found. `qsfs fsck {name}` names them. If the last writer \
+         still has its cache, mount the volume there. Otherwise `qsfs fsck {name} --repair --from SOURCE \
+         --accept-loss` takes the data from a mirror or an old disk, and gives up the rest",
+        units::counted(status.unrecorded, "datafile")
+    );
+    Finding::new(
+        FindingKind::DataUnreadable,
+        name,
+        StatusVerdict::Critical,
+        text,
+    )
 }
 
 fn check_volume(volume: &VolumeInputs, found: &mut Vec<Finding>) {

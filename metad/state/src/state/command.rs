@@ -155,7 +155,7 @@ impl Command {
             ) if records.iter().any(crate::placement::is_on_last_backend) => 7,
             Self::Mutation(Mutation::ControlRepairs(RepairChange::SetAbsence { .. })) => 9,
             Self::SetTimeBack(_) => 10,
-            Self::Mutation(Mutation::AcceptLoss { .. }) => 15,
+            Self::Mutation(Mutation::AcceptLoss { .. } | Mutation::ReportUnrecorded { .. }) => 15,
             Self::UndoTimeJump(_) | Self::ExpireAuditEvents(_) => 15,
             Self::NoteUnknownStripes(..) | Self::Mutation(Mutation::SettleFork { .. }) => 15,
             Self::Mutation(Mutation::ClaimBackend(_)) => 12,

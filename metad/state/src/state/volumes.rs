@@ -234,6 +234,7 @@ pub(super) fn reap<K: Kv>(
         state.delete(super::tails::key(id));
         state.delete(super::stranded::key(id));
         state.delete(super::mirrors::key(id));
+        state.delete(super::unrecorded::key(id));
         state.delete(super::lease_holders::key(id));
         state.delete(super::key_proofs::key(id));
         state.delete(super::storage_limits::key(id));

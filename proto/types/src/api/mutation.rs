@@ -468,6 +468,15 @@ pub enum Mutation {
         /// Ids of the datafiles. Those that the present has, or that the cluster can read, are ignored.
         datafiles: Vec<DatafileId>,
     },
+    /// Client: say how many datafiles the files use although they have no record, as a recovery may leave it.
+    ReportUnrecorded {
+        /// The volume of the datafiles.
+        volume: VolumeId,
+        /// The epoch under which the client holds the lease.
+        epoch: Epoch,
+        /// The number of these datafiles.
+        datafiles: u64,
+    },
 }
 
 /// Result of a [`Mutation`] that was applied.

@@ -144,6 +144,7 @@ impl Target {
             Mutation::AcceptLoss { .. } => Hits, Mutation::AcceptLoss {
                 volume, epoch, datafiles: self.records.iter().map(|one| one.datafile).collect(),
             };
+            Mutation::ReportUnrecorded { .. } => Hits, Mutation::ReportUnrecorded { volume, epoch, datafiles: 0 };
             Mutation::AbandonStripes { .. } => Hits, Mutation::AbandonStripes {
                 volume, epoch, records: self.records.clone(),
             };
