@@ -164,7 +164,9 @@ pub async fn check_in_detail(
     let accepted = namespace.paths(&affected.accepted_files)?;
     let damaged = bad
         .iter()
-        .filter(|(_, stripe)| stripe.has_lost(0..u64::MAX));
+        .filter(|(_, stripe)| stripe.has_lost(0..u64::MAX))
+        .map(|(id, _)| id);
+    let damaged: BTreeSet<_> = damaged.chain(&affected.unrecorded).map(|id| id.0).collect();
     Ok(FsckOutcome {
         report,
         restore: None,
@@ -177,7 +179,8 @@ pub async fn check_in_detail(
         accepted_in_snapshots: affected
             .accepted
             .in_snapshots(namespace, &FileExtent::is_lost)?,
-        damaged_datafiles: damaged.map(|(id, _)| id.0).collect(),
+        damaged_datafiles: Vec::from_iter(damaged),
+        unrecorded_datafiles: affected.unrecorded.iter().map(|id| id.0).collect(),
     })
 }
 

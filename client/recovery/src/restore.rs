@@ -58,6 +58,11 @@ pub enum RestoreError {
         "its copy cannot be verified; add --accept-loss to this command to store its contents anew"
     )]
     OtherHashes,
+    /// A recovery has found nothing of the datafile, so only the writer can bring its contents back.
+    #[error(
+        "it has no record; with --accept-loss, the writer stores anew what the sources have of it"
+    )]
+    NoRecord,
     /// No shard is lost for good.
     #[error(
         "its shards are on backends that are only down; bring them back, or run `qsfs backend give-up`"
@@ -98,6 +103,7 @@ impl RestoreError {
             Self::NoCopy
             | Self::NoChunk
             | Self::OtherHashes
+            | Self::NoRecord
             | Self::BackendsDown
             | Self::Record(_)
             | Self::Store(StoreAgainError::NoBackend | StoreAgainError::UnknownHashes) => false,
@@ -203,6 +209,30 @@ impl<'a> DatafileRestorer<'a> {
         Ok(has_restored)
     }
 
+    /// Notes why datafiles without a record cannot be restored, and saves their copies for the acceptance of the loss.
+    pub async fn save_unrecorded(
+        &self,
+        datafiles: &[u64],
+        report: &mut RestoreReport,
+    ) -> Result<(), RestoreError> {
+        for &id in datafiles {
+            let mut reason = RestoreError::NoRecord;
+            if let Some(dir) = self.copies.rests {
+                let path = dir.join(id.to_string());
+                if path.exists() {
+                    continue;
+                }
+                match object::gather(&self.copies, &self.clients, DatafileId(id), None).await {
+                    Ok(versions) => versions[0].save(&path).map_err(TransferError::Spool)?,
+                    Err(error) if error.is_final() => reason = error,
+                    Err(error) => return Err(error),
+                }
+            }
+            report.not_restored.insert(id, reason.to_string());
+        }
+        Ok(())
+    }
+
     /// Reads the journals and checkpoints, and reports their bad shards to metad.
     pub async fn check_journals(&self) -> Result<(), RestoreError> {
         let mut after = DatafileId(0);
@@ -272,7 +302,8 @@ impl<'a> DatafileRestorer<'a> {
     }
 
     async fn reproduce(&self, record: &EncodingRecord) -> Result<ReproducedStripe, RestoreError> {
-        let versions = object::gather(&self.copies, &self.clients, record).await?;
+        let versions =
+            object::gather(&self.copies, &self.clients, record.datafile, Some(record)).await?;
         let rest = self
             .copies
             .rests

@@ -10,6 +10,7 @@ use clap::Args;
 use qsfs_admin::{ClusterConnection, CommandError};
 use qsfs_proto::ErrorKind;
 use qsfs_proto::api::Intent;
+use qsfs_proto::status::VolumeStatus;
 use qsfs_recovery::internal::FsckOutcome;
 use qsfs_volume::control::requests;
 use qsfs_volume::internal::{AcceptLossError, AcceptedLoss, LossConsent, gone_backends};
@@ -49,14 +50,17 @@ fn unused_copy(advice: &str) -> anyhow::Error {
     CommandError::new(ErrorKind::DataUnavailable, text).into()
 }
 
-async fn has_lost_records(scratch: &ScratchVolume) -> anyhow::Result<bool> {
+/// Whether metad knows of a loss in any state of the volume.
+async fn has_lost_data(scratch: &ScratchVolume) -> anyhow::Result<bool> {
     let connection = ClusterConnection::without_file(scratch.context.clone())?;
     let volume = connection.volume(&scratch.options.volume).await?;
-    Ok(!connection
-        .client()
+    let metad = connection.client();
+    let is_short = |one: &VolumeStatus| one.name == volume.name.as_str() && one.unrecorded > 0;
+    Ok(!metad
         .lost_records(volume.id, DatafileId(0))
         .await?
-        .is_empty())
+        .is_empty()
+        || metad.status().await?.volumes.iter().any(is_short))
 }
 
 /// Whether metad knows of a lost journal or checkpoint that the present needs.
@@ -124,7 +128,7 @@ impl AcceptArguments {
 
     /// Explains a critical status beside a check that has found nothing.
     pub(super) async fn mention_retained_losses(&self, scratch: &ScratchVolume) {
-        if !self.apply && has_lost_records(scratch).await.unwrap_or(false) {
+        if !self.apply && has_lost_data(scratch).await.unwrap_or(false) {
             notice(
                 "other states of the volume have lost data, and `--state N` names their files. `--repair --from \
                  SOURCE` heals them, and `--accept-loss` ends the finding",
@@ -132,22 +136,31 @@ impl AcceptArguments {
         }
     }
 
-    /// Fails if a source may have the contents of the `damaged` datafiles, and the writer would not get them.
+    /// Fails if a source may have the contents of the damaged datafiles, and the writer would not get them.
     async fn check_sources(
         &self,
         scratch: &ScratchVolume,
-        damaged: &[u64],
+        outcome: &FsckOutcome,
         copies: Option<&Path>,
     ) -> anyhow::Result<()> {
         if self.without_copies {
             return Ok(());
         }
         if let Some(dir) = copies {
-            let absent = damaged.iter().find(|id| !dir.join(id.to_string()).exists());
-            return absent.map_or(Ok(()), |id| Err(unused_copy(&format!(
-            "the sources lack datafile {id}, but may have its files from before a compaction. First try to get \
-                     the files that `qsfs fsck` lists with `qsfs extract`"
-        ))));
+            let mut damaged = outcome.damaged_datafiles.iter();
+            let Some(id) = damaged.find(|id| !dir.join(id.to_string()).exists()) else {
+                return Ok(());
+            };
+            return Err(unused_copy(&format!(
+                "the sources lack datafile {id}, but may have its files from before a compaction. First try to get \
+                 the files that `qsfs fsck` lists with `qsfs extract`"
+            )));
+        }
+        if !outcome.unrecorded_datafiles.is_empty() {
+            return Err(unused_copy(
+                "a mirror, or a disk that the recovery could not read, may have the missing data. Add each with \
+                 `--repair --from`",
+            ));
         }
         let connection = ClusterConnection::without_file(scratch.context.clone())?;
         let name = scratch.options.volume.as_str();
@@ -220,9 +233,8 @@ impl AcceptArguments {
             }
             let outcome = outcome?;
             if !outcome.damaged_datafiles.is_empty() {
-                self.check_sources(scratch, &outcome.damaged_datafiles, copies)
-                    .await?;
-            } else if !has_lost_records(scratch).await? {
+                self.check_sources(scratch, &outcome, copies).await?;
+            } else if !has_lost_data(scratch).await? {
                 return Ok(outcome);
             }
             consent.damaged = Some(outcome.damaged_datafiles);
@@ -265,10 +277,10 @@ impl AcceptArguments {
         copies: Option<&Path>,
     ) -> anyhow::Result<()> {
         let damaged = outcome.damaged_datafiles.len();
-        if damaged == 0 && !has_lost_records(scratch).await? {
+        if damaged == 0 && !has_lost_data(scratch).await? {
             anyhow::ensure!(
                 outcome.report.unreadable_files.is_empty(),
-                "these files use data that has no record, whose loss cannot be accepted. Get them from a mirror or an \
+                "these files use data of another history, whose loss cannot be accepted. Get them from a mirror or an \
                  old disk with `qsfs extract`, or remove them"
             );
             notice("no datafile is known to be damaged, so there is no loss to accept");
@@ -278,8 +290,7 @@ impl AcceptArguments {
             notice(&format!("backend {id} counts as gone for good"));
         }
         if damaged > 0 {
-            self.check_sources(scratch, &outcome.damaged_datafiles, copies)
-                .await?;
+            self.check_sources(scratch, outcome, copies).await?;
         }
         notice(&match damaged {
             0 => "would store the damaged datafiles of the present anew, which loses no file contents".to_owned(),

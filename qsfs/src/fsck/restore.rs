@@ -75,10 +75,14 @@ impl RestoreArguments {
             checked = check().await;
         }
         match checked {
-            Ok(outcome) => Ok(FsckOutcome {
-                restore: Some(report),
-                ..outcome
-            }),
+            Ok(outcome) => {
+                let saving = restorer.save_unrecorded(&outcome.unrecorded_datafiles, &mut report);
+                Box::pin(saving).await?;
+                Ok(FsckOutcome {
+                    restore: Some(report),
+                    ..outcome
+                })
+            }
             Err(error) => {
                 for line in lines(&report) {
                     eprintln!("{}", printable(&line));

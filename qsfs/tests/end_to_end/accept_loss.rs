@@ -3,6 +3,7 @@
 use crate::bad_sectors::{failing, from_all_disks, zero_sector};
 use crate::filled_cluster::assert_has;
 use crate::harness::patient_three_locations;
+use crate::recover::{lose_metads_and_client, recover_line};
 use qsfs_jepsen_tests::losses::{Backends, ThreeLocations};
 use qsfs_jepsen_tests::wait::{holds, wait_for};
 use qsfs_zstor::codec::Stripe;
@@ -361,6 +362,76 @@ fn a_mirror_saves_the_only_shard_that_is_left() {
     });
     let lost = failing_in_mirror(&mut cluster, "half").len();
     assert!((20..=24).contains(&lost), "{lost}");
+}
+
+/// After a recovery that had found nothing of a datafile, the status was ok, the mirror deleted the last copy, and no
+/// command could use that copy or end the loss.
+#[test]
+fn datafiles_that_a_recovery_has_not_found_are_reported_and_taken_from_the_mirror() {
+    let Some(mut cluster) = patient_three_locations() else {
+        return;
+    };
+    let line = recover_line(&cluster);
+    let backends = Backends::of(&cluster);
+    cluster.shell("mkdir expected/d mnt/d");
+    let push = |cluster: &mut ThreeLocations, numbers: &str| {
+        cluster.shell(&format!(
+            "for n in $(seq {numbers}); do head -c 30000 /dev/urandom | tee expected/d/$n > mnt/d/$n; done"
+        ));
+        cluster.run("sync ~/mnt").ok();
+        backends.newest_data()
+    };
+    let mirrored = push(&mut cluster, "10 48");
+    cluster.run("mirror files ~/usb").ok();
+    let gone = push(&mut cluster, "49 49");
+    cluster.run("snapshot create ~/mnt kept").ok();
+    (0..4).for_each(|_| cluster.change_files());
+    lose_metads_and_client(&mut cluster);
+    for (record, stripe) in [mirrored, gone] {
+        let keys = (0..6).flat_map(|shard| stripe.shard_keys(shard));
+        keys.for_each(|key| backends.delete(&record, key));
+    }
+    cluster.run(&format!("{line} --apply --accept-loss")).ok();
+    cluster.serve_first_metad();
+    wait_for_damage(&mut cluster);
+    assert_eq!(cluster.status()["volumes"][0]["unrecorded"], 2);
+    let prune = |cluster: &mut ThreeLocations| {
+        let output = cluster.run("mirror files ~/usb --keep 1s --check");
+        output.stdout + &output.stderr
+    };
+    wait_for("the first state to be kept beyond its time", || {
+        let printed = prune(&mut cluster);
+        holds(printed.contains("keeps 1 state beyond --keep"), printed)
+    });
+
+    cluster.mount();
+    let plan = check(&mut cluster, "", 14);
+    assert_eq!(plan["unreadable_files"].as_array().unwrap().len(), 40);
+    let accept = "--accept-loss --apply";
+    let sources = "--repair --from ~/usb";
+    for (options, missing) in [("", "a mirror"), (sources, "the sources lack")] {
+        cluster
+            .run(&format!("fsck files {KIT} {accept} {options}"))
+            .code_is(14)
+            .fails_naming(&[missing, "--without-copies"]);
+    }
+    let options = format!("{accept} {sources} --without-copies");
+    let report = check(&mut cluster, &options, 0);
+    assert_eq!(report["accepted_files"], json!(["d/49"]));
+    cluster.wait_status("the end of the finding", |status| {
+        status["volumes"][0]["unrecorded"] == 0
+    });
+    wait_for("the pruning", || {
+        let printed = prune(&mut cluster);
+        holds(printed.contains(" in 1 state"), printed)
+    });
+    assert_eq!(failing_in_mirror(&mut cluster, "copied"), ["d/49"]);
+    cluster.destroy("client");
+    cluster.mount();
+    for dir in ["mnt", "mnt/.snapshots/kept"] {
+        assert_eq!(failing(&cluster, dir), ["d/49"]);
+    }
+    cluster.run("sync ~/mnt").ok();
 }
 
 fn failing_in_mirror(cluster: &mut ThreeLocations, to: &str) -> Vec<String> {

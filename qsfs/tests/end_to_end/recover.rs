@@ -10,7 +10,7 @@ use qsfs_jepsen_tests::losses::{Backends, Loss, ThreeLocations};
 use qsfs_jepsen_tests::wait::{holds, wait_for};
 use qsfs_zstor::piece::encode_piece;
 
-fn lose_metads_and_client(cluster: &mut ThreeLocations) {
+pub(crate) fn lose_metads_and_client(cluster: &mut ThreeLocations) {
     cluster.cause(&Loss {
         metads: vec![0, 1, 2],
         client: true,

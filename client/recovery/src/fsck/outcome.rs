@@ -24,4 +24,6 @@ pub struct FsckOutcome {
     pub accepted_in_snapshots: Vec<UnreadableVersions>,
     /// The datafiles of which some chunks cannot be read.
     pub damaged_datafiles: Vec<u64>,
+    /// The part of `damaged_datafiles` of which files use bytes that no record describes.
+    pub unrecorded_datafiles: Vec<u64>,
 }

@@ -7,15 +7,16 @@ use futures::future::join_all;
 use qsfs_disk::media::{DiskMedia, Media};
 use qsfs_mirror::internal::{Mirror, MirrorError, MirroredDatafile};
 use qsfs_shards::ShardClients;
-use qsfs_volume::internal::ReproducedStripe;
+use qsfs_volume::internal::{ReproducedStripe, has_contents_of};
 use qsfs_volume::push::spool::Spool;
 use qsfs_volume::push::transfer::TransferError;
-use qsfs_zstor::codec::{ChunkOpener, ObjectHeader, PieceRef, Stripe};
-use qsfs_zstor::id::BackendId;
+use qsfs_zstor::codec::{ChunkOpener, ObjectError, ObjectHeader, PieceRef, Stripe};
+use qsfs_zstor::id::{BackendId, DatafileId};
 use qsfs_zstor::internal::StripeRemains;
 use qsfs_zstor::key::VolumeKey;
 use qsfs_zstor::piece::verify_piece;
 use qsfs_zstor::record::EncodingRecord;
+use std::cmp::Reverse;
 use std::fs::File;
 use std::io::ErrorKind;
 use std::ops::Range;
@@ -53,6 +54,15 @@ impl MirrorCopy<'_> {
         };
         let at = |offset: u64| usize::try_from(offset - ahead.start).ok();
         Some(bytes.slice(at(range.start)?..at(range.end)?))
+    }
+
+    /// Reads exactly the header, because an unreadable sector may lie behind it.
+    async fn header(&mut self, key: &VolumeKey) -> Option<Bytes> {
+        let start = self.request(0..ObjectHeader::encoded_len(0) as u64).await?;
+        match ObjectHeader::open(key, &start) {
+            Err(ObjectError::Length { want, .. }) => self.request(0..want as u64).await,
+            _ => Some(start),
+        }
     }
 
     async fn request(&mut self, range: Range<u64>) -> Option<Bytes> {
@@ -119,24 +129,20 @@ struct ObjectCopies<'a> {
 
 impl ObjectCopies<'_> {
     /// Returns the different headers that authenticate, each with its key. A datafile that was pushed twice has two.
-    async fn headers(
-        &mut self,
-        stripe: &Stripe,
-        key: &VolumeKey,
-    ) -> Vec<(ObjectHeader, VolumeKey)> {
-        let range = 0..stripe.object_header_bytes() as u64;
+    async fn headers(&mut self, key: &VolumeKey) -> Vec<(ObjectHeader, VolumeKey)> {
         let mut encoded = Vec::new();
         for copy in &mut self.mirrors {
-            encoded.extend(copy.request(range.clone()).await.map(Vec::from));
+            encoded.extend(copy.header(key).await.map(Vec::from));
         }
         for copy in &mut self.stripes {
-            encoded.extend(copy.fetch(range.clone()).await.authentic_header(key));
+            let range = 0..copy.remains.stripe().object_header_bytes() as u64;
+            encoded.extend(copy.fetch(range).await.authentic_header(key));
         }
         encoded.sort();
         encoded.dedup();
         encoded
             .iter()
-            .filter_map(|bytes| stripe.open_header(key, bytes).ok())
+            .filter_map(|bytes| ObjectHeader::open(key, bytes).ok())
             .collect()
     }
 
@@ -236,32 +242,57 @@ impl GatheredObject {
     }
 }
 
-/// Returns the object of a record, from the copies outside the cluster and from what the cluster has left. If
+/// Returns the object of a datafile, from the copies outside the cluster and from what the cluster has left. If
 /// it was encrypted more than once, each version is returned, the most complete one first. There is at least one.
 pub(super) async fn gather(
     outside: &OutsideCopies<'_>,
     cluster: &ShardClients,
-    record: &EncodingRecord,
+    datafile: DatafileId,
+    record: Option<&EncodingRecord>,
 ) -> Result<Vec<GatheredObject>, RestoreError> {
-    let stripe = Stripe::of(record)?;
-    let files = outside.mirrors.files_of(record.datafile).await?;
+    let volume = outside.kit.volume_id;
+    let stripe = record.map(Stripe::of).transpose()?;
+    let is_wanted = |header: &ObjectHeader| match record {
+        Some(record) => {
+            let ids = header.ids();
+            (
+                ids.volume,
+                ids.stream,
+                ids.datafile,
+                ids.epoch,
+                header.plain_bytes(),
+            ) == (
+                volume,
+                record.stream,
+                datafile,
+                record.epoch,
+                record.plain_bytes,
+            )
+        }
+        None => has_contents_of(header, volume, datafile),
+    };
+    let files = outside.mirrors.files_of(datafile).await?;
     // An old disk may have the object in the geometry of an earlier policy.
     let on_disks = outside
         .disks
-        .map(|index| index.stripes_of(record.volume, record.datafile));
+        .map(|index| index.stripes_of(volume, datafile));
     let mut on_disks = on_disks.transpose()?.unwrap_or_default();
-    on_disks.retain(|other| other.layout().object_bytes() == record.object_bytes);
+    on_disks.retain(|other| {
+        record.is_none_or(|record| other.layout().object_bytes() == record.object_bytes)
+    });
     let disks = outside.disks.map(|index| index.clients());
     let has_copy = !(files.is_empty() && on_disks.is_empty());
     // The cluster alone comes last. Its pieces may be damaged in different chunks, which no agent can tell.
     let stripes = on_disks
         .into_iter()
         .map(|other| (other, disks.as_ref()))
-        .chain([(stripe, None)]);
+        .chain(stripe.map(|stripe| (stripe, None)));
     let stripes = stripes.map(|(other, disks)| StripeCopy {
         remains: StripeRemains::new(other),
         disks,
-        cluster: (other == stripe).then_some((cluster, record)),
+        cluster: record
+            .filter(|_| Some(other) == stripe)
+            .map(|record| (cluster, record)),
     });
     let mirrors = files.into_iter().map(|(mirror, name)| MirrorCopy {
         mirror,
@@ -275,7 +306,9 @@ pub(super) async fn gather(
     };
     let media: Arc<dyn Media> = Arc::new(DiskMedia);
     let mut versions = Vec::new();
-    for (header, key) in copies.headers(&stripe, &outside.kit.key).await {
+    let mut headers = copies.headers(&outside.kit.key).await;
+    headers.retain(|(header, _)| is_wanted(header));
+    for (header, key) in headers {
         let spool = Spool::new(&media, outside.scratch, header.object_bytes())
             .map_err(TransferError::Spool)?;
         let lost_chunks = copies
@@ -288,7 +321,7 @@ pub(super) async fn gather(
             lost_chunks,
         });
     }
-    versions.sort_by_key(|object| object.lost_chunks);
+    versions.sort_by_key(|object| Reverse(object.header.chunks() - object.lost_chunks));
     let outage = copies.mirrors.into_iter().find_map(|copy| copy.outage);
     match (versions.first().map(|best| best.lost_chunks), outage) {
         (Some(0), _) => Ok(versions),

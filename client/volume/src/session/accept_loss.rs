@@ -5,7 +5,7 @@
 //!     -> tell metad about the lost records that retention still holds
 //! ```
 
-use super::damage::{LostDatafiles, rescue};
+use super::damage::{LostDatafiles, UnrecordedReporter, rescue};
 use super::{Session, SyncError};
 use crate::backlog::WaitLimit;
 use crate::compaction::CompactionError;
@@ -197,6 +197,9 @@ impl Session {
                 seen: Default::default(),
             }));
             let accepted = self.release_lost(Vec::from_iter(lost), hit).await?;
+            UnrecordedReporter::default()
+                .report(context, &self.mount)
+                .await?;
             Ok(AcceptedLoss {
                 retained_datafiles: self.accept_retained().await?,
                 ..accepted
@@ -248,12 +251,24 @@ impl Session {
         Ok(present)
     }
 
+    /// Like [`Self::present`], and adds the datafiles that files use although they have no record.
+    async fn in_use(
+        &self,
+        datafiles: Vec<DatafileId>,
+    ) -> Result<BTreeMap<DatafileId, Stream>, MetadError> {
+        let mut used = self.present(datafiles.clone()).await?;
+        let lost = self.mount.still_lost();
+        let unrecorded = datafiles.into_iter().filter(|id| lost.contains(*id));
+        used.extend(unrecorded.map(|id| (id, Stream::Data)));
+        Ok(used)
+    }
+
     async fn release_lost(
         &self,
         lost: Vec<DatafileId>,
         hit: HitExtents,
     ) -> Result<AcceptedLoss, AcceptLossError> {
-        let mut left = self.present(lost).await?;
+        let mut left = self.in_use(lost).await?;
         if !left.is_empty() && !can_meet_policy(&self.context) {
             return Err(AcceptLossError::BelowPolicy);
         }
@@ -283,7 +298,7 @@ impl Session {
             self.sync_within(PUSH_LIMIT, true, &|_| {}).await?;
             tokio::time::sleep(RELEASE_WAIT).await;
             let before = left.len();
-            left = self.present(left.into_keys().collect()).await?;
+            left = self.in_use(left.into_keys().collect()).await?;
             idle_rounds = if left.len() < before {
                 0
             } else {
