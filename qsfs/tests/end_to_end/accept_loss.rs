@@ -423,7 +423,7 @@ fn datafiles_that_a_recovery_has_not_found_are_reported_and_taken_from_the_mirro
     });
     wait_for("the pruning", || {
         let printed = prune(&mut cluster);
-        holds(printed.contains(" in 1 state"), printed)
+        holds(printed.contains("holds 1 state in"), printed)
     });
     assert_eq!(failing_in_mirror(&mut cluster, "copied"), ["d/49"]);
     cluster.destroy("client");
