@@ -573,6 +573,20 @@ impl Index {
         }
     }
 
+    /// Tries one record again if it is blocked.
+    pub(super) fn retry(&mut self, name: RecordName) {
+        if self.blocked.remove(name)
+            && let Some(one) = self.assessments.get(name)
+        {
+            self.reasons.remove(&name);
+            self.queue_of(name, one).insert(name);
+            if self.reasons.is_empty() {
+                // The reasons of the other blocked records are no longer known.
+                self.retry_blocked();
+            }
+        }
+    }
+
     /// Tries all blocked records again, because backends changed or have free space again.
     pub fn retry_blocked(&mut self) {
         self.reasons.clear();

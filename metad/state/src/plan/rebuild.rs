@@ -13,7 +13,7 @@
 //! A disk with errors gets a shard only if no other disk would protect the record as well.
 
 use super::assess::{ShardHealth, shard_health};
-use super::facts::{Facts, RecordName};
+use super::facts::{Facts, FailedJob, RecordName};
 use super::index::Index;
 use super::stopgaps::{self, StopgapRoom};
 use super::waiting::{BlockReason, WaitingFor};
@@ -34,6 +34,8 @@ pub const ROOM_BYTES: u64 = 4 << 20;
 
 /// Failed attempts after which a record with too few readable shards is set aside, so that it does not hold up others.
 pub(super) const ATTEMPTS_MAX: u32 = 3;
+/// The pauses before further attempts on such a record, because one hiccup of a disk can fail all the first ones.
+const LATE_ATTEMPTS_AFTER_MS: [u64; 3] = [15_000, 300_000, 3_000_000];
 
 /// The backends and the indexes of former copies of a record's shards.
 type FormerCopies = [(BackendId, u32)];
@@ -78,6 +80,13 @@ pub(super) fn plan<K: Kv>(
     if let Some(until_ms) = awaited_until_ms {
         plan.wake_at(until_ms);
     }
+    for (name, failed) in &facts.failed {
+        match late_attempt_ms(failed) {
+            Some(due_ms) if due_ms <= now_ms => index.retry(*name),
+            Some(due_ms) => plan.wake_at(due_ms),
+            None => {}
+        }
+    }
     let others = index
         .work(limits.examined_max)
         .into_iter()
@@ -100,7 +109,14 @@ pub(super) fn plan<K: Kv>(
         let Some(record) = state.record(name.0, name.1)? else {
             continue;
         };
-        match next_step(state, index, facts, limits, (&load, &room), (name, &record))? {
+        match next_step(
+            state,
+            index,
+            (facts, now_ms),
+            limits,
+            (&load, &room),
+            (name, &record),
+        )? {
             NextStep::Rebuild(shard, to) => {
                 just_rebuilt.remove(&name);
                 if rebuilt_on.is_some_and(|on| !is_made_already(index, &record, on, to)) {
@@ -183,7 +199,7 @@ fn is_made_already(
 fn next_step<K: Kv>(
     state: &State<K>,
     index: &Index,
-    facts: &Facts,
+    (facts, now_ms): (&Facts, u64),
     limits: &Limits,
     (load, room): (&BTreeMap<BackendId, usize>, &StopgapRoom),
     (name, record): (RecordName, &EncodingRecord),
@@ -217,7 +233,11 @@ fn next_step<K: Kv>(
         {
             return Ok(NextStep::PointTo(shard, to));
         }
-        if !may_be_repairable(index, facts, (name, record), &health) {
+        let is_set_aside = facts.failed.get(&name).is_some_and(|failed| {
+            failed.attempts >= ATTEMPTS_MAX
+                && late_attempt_ms(failed).is_none_or(|due_ms| now_ms < due_ms)
+        });
+        if is_set_aside || !may_be_repairable(index, record, &health) {
             return Ok(NextStep::Blocked(BlockReason::TooFewShards {
                 readable,
                 needed,
@@ -362,12 +382,7 @@ fn choose_job(
 ///
 /// One bad piece marks its whole shard as bad, while the other pieces of that shard may be all that is missing. Agents
 /// read piece by piece, and use reported shards last. So the rebuild is tried as long as enough backends answer.
-fn may_be_repairable(
-    index: &Index,
-    facts: &Facts,
-    (name, record): (RecordName, &EncodingRecord),
-    health: &[ShardHealth],
-) -> bool {
+fn may_be_repairable(index: &Index, record: &EncodingRecord, health: &[ShardHealth]) -> bool {
     let answers = |backend: BackendId| {
         let backend = index.sites().backend(backend);
         backend.is_some_and(|backend| backend.verdict != Verdict::Down)
@@ -375,8 +390,13 @@ fn may_be_repairable(
     let sources = health.iter().zip(&record.shards).filter(|(health, shard)| {
         health.readable() || (**health == ShardHealth::Bad && answers(shard.backend))
     });
-    let attempts = facts.failed.get(&name).map_or(0, |failed| failed.attempts);
-    sources.count() >= record.geometry.data() && attempts < ATTEMPTS_MAX
+    sources.count() >= record.geometry.data()
+}
+
+/// Returns when a record that was set aside after these failures gets another attempt, if it does.
+fn late_attempt_ms(failed: &FailedJob) -> Option<u64> {
+    let made = failed.attempts.checked_sub(ATTEMPTS_MAX)?;
+    Some(failed.retry_ms + LATE_ATTEMPTS_AFTER_MS.get(made as usize)?)
 }
 
 /// Chooses the shard of a record to rebuild next, and the backend that gets the rebuilt shard.

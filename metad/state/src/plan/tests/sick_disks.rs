@@ -48,3 +48,35 @@ fn a_rebuild_avoids_a_disk_that_fails_again() {
 fn a_sick_disk_is_used_if_the_policy_needs_it() {
     assert_eq!(target(&[3, 4, 7, 8], 3, true), 3);
 }
+
+/// A hiccup of the only source used up all attempts, so its intact datafile stayed unreadable and was never rebuilt.
+#[test]
+fn a_rebuild_that_was_set_aside_gets_a_few_late_attempts() {
+    let mut world = World::new();
+    world.commit(1, &[1, 3, 5, 7]);
+    let corrupt = |(shard, backend)| ShardReport {
+        volume: VOLUME,
+        datafile: DatafileId(1),
+        shard,
+        backend: BackendId(backend),
+        state: ShardState::Corrupt,
+        by_scrub: true,
+    };
+    let reports = [(0, 1), (1, 3), (2, 5)].map(corrupt).to_vec();
+    world.mutate(Mutation::ReportShards { reports });
+    let mut attempts_s = Vec::new();
+    for second in 0..3_600 {
+        let decisions = world.plan().decisions;
+        if matches!(decisions[..], [Decision::Rebuild { .. }]) {
+            attempts_s.push(second);
+            let now_ms = world.cluster.now_ms;
+            let error = Some("cannot read".into());
+            world
+                .facts
+                .rebuild_done((VOLUME, DatafileId(1)), error, now_ms);
+        }
+        world.cluster.now_ms += 1_000;
+        world.beat();
+    }
+    assert_eq!(attempts_s, [0, 1, 2, 19, 323, 3_331]);
+}
