@@ -115,3 +115,22 @@ fn the_last_disk_of_a_replicated_volume_takes_the_push() {
         read_from_backends(&cluster);
     }
 }
+
+/// With a policy that names no location, both copies stayed on the last disk, and the status was ok.
+#[test]
+fn copies_on_the_last_disk_are_below_any_policy_until_they_are_spread() {
+    let Some(cluster) = start("2", "1+1") else {
+        return;
+    };
+    let set = "volume set dev --policy 1+1 --survive location=0,node=0 --apply";
+    cluster.qsfs(&Vec::from_iter(set.split(' '))).ok();
+    let agents = ["agent-loc2-1"];
+    push_without(&cluster, &agents);
+    cluster.wait_finding("POLICY_BELOW");
+    let synced = cluster.on_mount(&["sync"], &["--timeout", "5"]);
+    assert_ne!(synced.code, 0, "{}", synced.stdout);
+    heal(&cluster, &agents, "1+1");
+    cluster.on_mount(&["sync"], &[]).ok();
+    cluster.kill(&["agent-loc1-1"]);
+    read_from_backends(&cluster);
+}

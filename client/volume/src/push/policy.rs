@@ -43,8 +43,14 @@ pub fn meets_policy(context: &TransferContext, record: &EncodingRecord) -> bool 
             .flatten()
     };
     let sites: Vec<_> = record.shards.iter().map(site).collect();
-    survival(record.geometry, &sites)
-        .is_some_and(|survival| placement::meets_policy(&context.policy(), &survival))
+    // Even a policy that names no location and no node must survive the loss of a backend.
+    let is_spread = record
+        .shards
+        .windows(2)
+        .any(|pair| pair[0].backend != pair[1].backend);
+    is_spread
+        && survival(record.geometry, &sites)
+            .is_some_and(|survival| placement::meets_policy(&context.policy(), &survival))
 }
 
 /// Whether a datafile of full size could be placed at full policy on the backends that are up, as far as this client

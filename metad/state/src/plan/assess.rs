@@ -107,14 +107,16 @@ pub fn assess(record: &EncodingRecord, policy: &Policy, sites: &SiteMap) -> Asse
             *losses = parity.min(*losses);
         }
     }
+    // Even a policy that names no location and no node must survive the loss of a backend.
+    let is_alone = placement::is_on_last_backend(record);
     Assessment {
         budget,
         spare,
-        below_policy: !placement::holds(policy, now),
+        below_policy: is_alone || !placement::holds(policy, now),
         unreadable: readable < record.geometry.data(),
         to_rebuild: small(count(ShardHealth::needs_rebuild)).unsigned_abs(),
         bad: small(count(|h| h == ShardHealth::Bad)).unsigned_abs(),
-        misplaced: !placement::holds(policy, later),
+        misplaced: is_alone || !placement::holds(policy, later),
         to_reencode: has_outdated_geometry(record, policy),
     }
 }
