@@ -70,6 +70,8 @@ pub(crate) struct Service {
     /// This lock is held while a newly seen client is recorded in the background, so that only one such proposal runs
     /// at a time.
     recording: Arc<tokio::sync::Mutex<()>>,
+    /// Held from the plan of a merge to its commit, because each merge changes what the next one compares with.
+    merging: tokio::sync::Mutex<()>,
 }
 
 fn unreadable_state(error: &KvError) -> CallError {
@@ -97,6 +99,7 @@ impl Service {
             usage: status::UsageHistory::default(),
             expiries: CertificateExpiries::default(),
             recording: Arc::default(),
+            merging: tokio::sync::Mutex::default(),
         }
     }
 

@@ -74,6 +74,7 @@ impl Service {
         };
         self.require_local_admin(caller, "merge the two sides of a takeover")?;
         let id = node_of(caller).ok_or_else(denied)?;
+        let _merging = self.merging.lock().await;
         self.consensus.barrier().await?;
         if start_s >= self.read(|state| state.restarted_at_s())? {
             return Err(denied().into());
@@ -110,6 +111,7 @@ impl Service {
         own: &PeerIdentity,
         mut labels: Vec<&ClusterLabel>,
     ) -> Result<(), CallError> {
+        let _merging = self.merging.lock().await;
         labels.sort_by_key(|label| label.time_ms);
         let (label, common) = loop {
             let Some(label) = labels.pop().map(ClusterLabel::state) else {
