@@ -13,6 +13,7 @@ use super::volume::{DiskVolume, ReplayedState, replay_chain};
 use crate::salvage::chain::MetaSpan;
 use crate::salvage::is_blank;
 use crate::salvage::meta_file::time_ms;
+use qsfs_fs::internal::LOST_DATAFILE;
 use qsfs_fs::namespace::Namespace;
 use qsfs_zstor::id::{DatafileId, VolumeId};
 use qsfs_zstor::key::VolumeKey;
@@ -64,7 +65,8 @@ impl NeededDatafiles {
         damaged: &BTreeSet<DatafileId>,
     ) -> Result<bool, DiskError> {
         while let Some((&datafile, &end)) = self.0.last_key_value() {
-            if namespace.live_bytes(datafile)? > 0
+            if datafile != LOST_DATAFILE
+                && namespace.live_bytes(datafile)? > 0
                 && (damaged.contains(&datafile) || source.stored_bytes(datafile)? < end)
             {
                 return Ok(false);

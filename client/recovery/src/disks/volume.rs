@@ -484,7 +484,7 @@ impl DiskVolume {
     }
 
     /// Finds the files of which a part cannot be read, as far as the index tells. Damage shows only when a piece is
-    /// read. Blocks.
+    /// read, and an accepted loss does not count. Blocks.
     pub fn endangered_files(&self) -> Result<EndangeredFiles, DiskError> {
         let namespace = self.filesystem.namespace();
         let mut stored = BTreeMap::new();
@@ -497,7 +497,7 @@ impl DiskVolume {
         namespace.references(&mut |owner, extent| {
             let range = extent.offset..extent.offset + extent.bytes;
             let is_stored = stored.get(&extent.datafile) >= Some(&range.end);
-            if !is_stored && !self.contents.tail.has(extent.datafile, &range) {
+            if !is_stored && !extent.is_lost() && !self.contents.tail.has(extent.datafile, &range) {
                 match owner {
                     // The extents of a file follow each other.
                     Owner::File(file) if last.replace(file.ino) != Some(file.ino) => {

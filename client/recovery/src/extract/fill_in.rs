@@ -38,6 +38,8 @@ impl Extraction<'_> {
         dir: &ExtractDir,
         runtime: &Handle,
     ) -> Result<(), DiskError> {
+        // No disk has the bytes whose loss was accepted.
+        self.unreadable.remove(&qsfs_fs::internal::LOST_DATAFILE);
         if self.unreadable.is_empty() {
             return Ok(());
         }
