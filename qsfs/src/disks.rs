@@ -43,8 +43,9 @@ pub(crate) enum DiskState {
     Retained(StateName),
     /// Reaches the states of a history that the volume has left.
     Journal(DatafileId),
-    /// The last state of the cluster that the newest takeover, recovery or restore has replaced, with its tail.
-    BeforeTakeover,
+    /// The last state before the takeover, recovery or restore that has begun this epoch, with its tail. `None` stands
+    /// for the newest one.
+    BeforeTakeover(Option<Epoch>),
 }
 
 impl FromStr for DiskState {
@@ -52,10 +53,13 @@ impl FromStr for DiskState {
 
     fn from_str(text: &str) -> Result<Self, InvalidTime> {
         let lower = text.trim().to_lowercase();
-        match lower.strip_prefix(JOURNAL_PREFIX).map(str::parse) {
-            Some(Ok(id)) => Ok(Self::Journal(DatafileId(id))),
-            _ if lower == BEFORE_TAKEOVER => Ok(Self::BeforeTakeover),
-            _ => text.parse().map(Self::Retained),
+        let number_after = |prefix: &str| lower.strip_prefix(prefix)?.parse().ok();
+        if let Some(id) = number_after(JOURNAL_PREFIX) {
+            return Ok(Self::Journal(DatafileId(id)));
+        }
+        match number_after(&format!("{BEFORE_TAKEOVER}-")) {
+            None if lower != BEFORE_TAKEOVER => text.parse().map(Self::Retained),
+            epoch => Ok(Self::BeforeTakeover(epoch.map(Epoch))),
         }
     }
 }
@@ -118,6 +122,10 @@ impl GivenDisks {
             missing,
             mirrors,
         })
+    }
+
+    pub(crate) const fn mirror_count(&self) -> usize {
+        self.mirrors.len()
     }
 
     pub(crate) const fn has_only_mirrors(&self) -> bool {
@@ -328,22 +336,34 @@ impl OpenDisks {
             .is_set_aside(self.given.kit.volume_id, state.number)?)
     }
 
-    fn before_takeover(&self) -> anyhow::Result<WantedState> {
-        let label = self.given.label.as_ref();
-        let start = label.map(|label| label.state().restarted_at_s());
-        match start.transpose()? {
-            Some(epoch @ 1..) => Ok(WantedState::last_before(Epoch(epoch))),
-            _ => {
-                let text = "these disks know of no takeover; leave out the state to get their newest files";
-                Err(CommandError::new(ErrorKind::NotFound, text).into())
+    /// Returns the epoch that the newest takeover has begun, and names the states before the earlier ones.
+    fn newest_takeover(&self) -> anyhow::Result<Epoch> {
+        let state = self.given.label.as_ref().map(ClusterLabel::state);
+        let newest = state.as_ref().map(|state| state.restarted_at_s());
+        let (Some(state), Some(newest @ 1..)) = (&state, newest.transpose()?) else {
+            let text =
+                "these disks know of no takeover; leave out the state to get their newest files";
+            return Err(CommandError::new(ErrorKind::NotFound, text).into());
+        };
+        for fork in state.forks()? {
+            if fork.volume == self.given.kit.volume_id && fork.epoch.0 < newest {
+                crate::output::notice(&format!(
+                    "the state before the earlier takeover of {} is {BEFORE_TAKEOVER}-{}",
+                    format_utc(fork.epoch.0.saturating_mul(1_000)),
+                    fork.epoch
+                ));
             }
         }
+        Ok(Epoch(newest))
     }
 
     async fn resolve(&self, state: DiskState) -> anyhow::Result<WantedState> {
         let name = match state {
             DiskState::Journal(id) => return Ok(WantedState::Journal(id, Epoch(u64::MAX))),
-            DiskState::BeforeTakeover => return self.before_takeover(),
+            DiskState::BeforeTakeover(Some(epoch)) => return Ok(WantedState::last_before(epoch)),
+            DiskState::BeforeTakeover(None) => {
+                return self.newest_takeover().map(WantedState::last_before);
+            }
             DiskState::Retained(name) => name,
         };
         if let (StateName::Number(_), Some(mirror)) = (name, self.mirrors.first()) {
@@ -492,7 +512,9 @@ mod tests {
             Some(DiskState::Journal(DatafileId(12)))
         );
         assert_eq!(parse("12"), retained(StateName::Number(12)));
-        assert_eq!(parse("Before-Takeover"), Some(DiskState::BeforeTakeover));
+        let before = |epoch| Some(DiskState::BeforeTakeover(epoch));
+        assert_eq!(parse("Before-Takeover"), before(None));
+        assert_eq!(parse("before-takeover-12"), before(Some(Epoch(12))));
         assert_eq!(parse("1970-01-01T00:01"), retained(StateName::Time(60_000)));
         assert_eq!(parse("journal-"), None);
     }

@@ -34,7 +34,7 @@ pub(crate) fn describe_former_tails(client: &MetadClient) -> String {
         0 => String::new(),
         start_s => format!(
             "\nthe takeover or recovery of {} may lack the last changes that this machine has written. Its disks keep \
-             them for 30 days after that, and `qsfs extract --state before-takeover` gets them",
+             them for 30 days after that, and `qsfs extract --state before-takeover-{start_s}` gets them",
             format_utc(start_s.saturating_mul(1_000))
         ),
     }

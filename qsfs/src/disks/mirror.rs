@@ -124,7 +124,7 @@ fn cut_after(states: &mut Vec<StateFile>, wanted: Option<DiskState>) -> anyhow::
         let found = states.iter().rposition(|state| match wanted {
             DiskState::Retained(StateName::Number(number)) => state.number == number,
             DiskState::Retained(StateName::Time(time_ms)) => state.time_ms <= time_ms,
-            DiskState::Journal(_) | DiskState::BeforeTakeover => false,
+            DiskState::Journal(_) | DiskState::BeforeTakeover(_) => false,
         });
         let Some(at) = found else {
             let text = format!(

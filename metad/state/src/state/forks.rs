@@ -47,7 +47,8 @@ struct ForkSearch {
 pub struct Fork {
     /// The volume, which may be unknown to the winning side.
     pub volume: VolumeId,
-    epoch: Epoch,
+    /// The epoch that the takeover has begun, which is its time in seconds since 1970.
+    pub epoch: Epoch,
     /// The log time of the copy from which the takeover began.
     pub copy_ms: u64,
     former_epoch: Epoch,

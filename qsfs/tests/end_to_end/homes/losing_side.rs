@@ -402,7 +402,9 @@ fn a_tail_that_only_the_reinstalled_loser_had_is_kept_and_can_be_extracted() {
     wait_for_success("the takeover", || par.run("takeover --data @/data --apply"));
     let token = par.run("--local-admin=@/data/metad token create --role metad --ttl 1d");
     let printed = ams.set_up(&join(token.ok().stdout.trim(), "ams"), "qsfs join ");
-    assert_has(&printed, &["--state before-takeover"]);
+    let (_, number) = printed.split_once("--state before-takeover-").unwrap();
+    let (number, _) = number.split_once('`').unwrap();
+    extract(&ams, &format!("--state before-takeover-{number}")).unwrap();
     assert!(ALBUM.read(&par.mount()).complete.is_empty());
     ALBUM.add(&par.mount(), 2);
     wait_for_success("a push", || par.run("sync @-mount"));
