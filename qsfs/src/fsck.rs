@@ -50,13 +50,17 @@ fn parse_percent(text: &str) -> Result<f64, ParseError> {
 pub(crate) async fn run(arguments: &FsckArguments, cluster: Option<&Path>) -> anyhow::Result<()> {
     let scratch = ScratchVolume::prepare(&arguments.volume, cluster).await?;
     let check_once = async || Box::pin(check(arguments, &scratch)).await;
-    let rests = arguments
+    let sources = arguments.restore.find(&scratch)?;
+    let copies = arguments
         .accept
-        .dir_for_copies(&scratch, arguments.restore.has_sources())?;
-    let rests = rests.as_deref();
-    let checking = arguments.accept.around(&scratch, cluster, rests, async || {
-        Box::pin(arguments.restore.around(&scratch, rests, &check_once)).await
-    });
+        .prepare_copies(&scratch, sources.as_ref())?;
+    let copies = copies.as_ref();
+    let rests = copies.map(|copies| copies.dir.as_path());
+    let checking = arguments
+        .accept
+        .around(&scratch, cluster, copies, async || {
+            Box::pin(arguments.restore.around(&scratch, rests, &check_once)).await
+        });
     let outcome = until_interrupted(Box::pin(checking)).await??;
     if arguments.json {
         print_json("fsck", &outcome)?
@@ -64,7 +68,10 @@ pub(crate) async fn run(arguments: &FsckArguments, cluster: Option<&Path>) -> an
         print(&render(&outcome))?
     }
     if arguments.accept.is_plan() {
-        return arguments.accept.print_plan(&scratch, &outcome, rests).await;
+        return arguments
+            .accept
+            .print_plan(&scratch, &outcome, copies)
+            .await;
     }
     if outcome.report.problems.is_empty() && !arguments.repair {
         arguments.accept.mention_retained_losses(&scratch).await;

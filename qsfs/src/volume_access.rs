@@ -9,12 +9,25 @@ use qsfs_volume::control::{Client, find, requests};
 use qsfs_volume::session::Session;
 use qsfs_volume::state::ClientFile;
 use qsfs_volume::store::layout::StateDir;
+use qsfs_zstor::id::Epoch;
 use std::borrow::Cow;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 /// Longest wait for a mount to say where its control socket is.
 const FIND_WAIT_MAX: Duration = Duration::from_secs(30);
+/// The file that has the epoch of a state directory for as long as only commands have used that directory.
+const COMMANDS_ONLY_FILE: &str = "commands-only";
+
+fn epoch_of(state_dir: &Path) -> Option<Epoch> {
+    Some(ClientFile::load(&StateDir::new(state_dir)).ok()??.epoch())
+}
+
+/// Returns the last epoch of a state directory, unless no mount has used it, so that it has no cache.
+pub(crate) fn epoch_of_mount(state_dir: &Path) -> Option<Epoch> {
+    let of_commands = std::fs::read_to_string(state_dir.join(COMMANDS_ONLY_FILE)).ok();
+    epoch_of(state_dir).filter(|epoch| of_commands != Some(epoch.to_string()))
+}
 
 /// How to reach a volume: through its mount on this machine, or else directly.
 #[derive(Debug, Args)]
@@ -155,6 +168,16 @@ impl VolumeAccess {
             )?;
         }
         found.read_only |= read_only;
-        local_volume::with_session(found, command).await
+        let state_dir = found.state_dir.clone();
+        let was_mounted = epoch_of_mount(&state_dir).is_some();
+        let outcome = local_volume::with_session(found, command).await;
+        if !was_mounted
+            && let Some(epoch) = epoch_of(&state_dir)
+            && let Err(error) =
+                std::fs::write(state_dir.join(COMMANDS_ONLY_FILE), epoch.to_string())
+        {
+            tracing::debug!(%error, "cannot note that no mount has used the state directory");
+        }
+        outcome
     }
 }

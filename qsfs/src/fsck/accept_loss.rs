@@ -1,22 +1,22 @@
 //! `qsfs fsck --accept-loss`: shows the plan, and has the writer of the volume carry it out.
 
 use crate::control::call_with_progress;
+use crate::disks::GivenDisks;
 use crate::output::{notice, printable};
 use crate::scratch::ScratchVolume;
 use crate::units;
-use crate::volume_access::VolumeAccess;
+use crate::volume_access::{VolumeAccess, epoch_of_mount};
 use anyhow::Context as _;
 use clap::Args;
 use qsfs_admin::{ClusterConnection, CommandError};
 use qsfs_proto::ErrorKind;
 use qsfs_proto::api::Intent;
+use qsfs_proto::client::PAGE_MAX;
 use qsfs_proto::status::VolumeStatus;
 use qsfs_recovery::internal::FsckOutcome;
 use qsfs_volume::control::requests;
 use qsfs_volume::internal::{AcceptLossError, AcceptedLoss, LossConsent, gone_backends};
-use qsfs_volume::state::ClientFile;
-use qsfs_volume::store::layout::StateDir;
-use qsfs_zstor::id::{DatafileId, Stream};
+use qsfs_zstor::id::{DatafileId, Epoch, Stream};
 use std::path::{Path, PathBuf};
 
 /// The first version of the program that can read a volume with lost ranges.
@@ -41,6 +41,14 @@ pub(super) struct AcceptArguments {
     apply: bool,
 }
 
+/// What the sources of `--repair --from` add to the acceptance of a loss.
+pub(super) struct GivenCopies {
+    /// The directory through which the writer gets what they have of the damaged datafiles.
+    pub(super) dir: PathBuf,
+    /// How many of the sources are mirrors.
+    mirrors: usize,
+}
+
 fn refusal(error: &AcceptLossError) -> anyhow::Error {
     CommandError::new(error.kind(), error.to_string()).into()
 }
@@ -48,6 +56,51 @@ fn refusal(error: &AcceptLossError) -> anyhow::Error {
 fn unused_copy(advice: &str) -> anyhow::Error {
     let text = format!("{advice}. To go on without that, add --without-copies");
     CommandError::new(ErrorKind::DataUnavailable, text).into()
+}
+
+/// Fails if the volume has more mirrors than were `given`. They are only counted, because a disk may be mounted at
+/// another path than its copier has used.
+async fn check_mirrors(scratch: &ScratchVolume, given: usize) -> anyhow::Result<()> {
+    let connection = ClusterConnection::without_file(scratch.context.clone())?;
+    let volumes = connection.client().status().await?.volumes;
+    let known: Vec<_> = volumes
+        .iter()
+        .filter(|volume| volume.name == scratch.options.volume.as_str())
+        .flat_map(|volume| &volume.mirrors)
+        .map(|mirror| printable(&mirror.target))
+        .collect();
+    match &known[..] {
+        _ if known.len() <= given => Ok(()),
+        [only] => Err(unused_copy(&format!(
+            "the mirror {only} may have the missing data. Add it with `--repair --from`"
+        ))),
+        _ => Err(unused_copy(&format!(
+            "each of the mirrors {} may have the missing data. Give all of them, each with `--repair --from`",
+            known.join(", ")
+        ))),
+    }
+}
+
+/// Returns the newest epoch in which file contents were pushed. Commands and rollbacks begin later ones.
+async fn epoch_of_contents(scratch: &ScratchVolume) -> anyhow::Result<Epoch> {
+    let connection = ClusterConnection::without_file(scratch.context.clone())?;
+    let volume = connection.volume(&scratch.options.volume).await?.id;
+    let mut newest = Epoch(0);
+    let mut after = DatafileId(0);
+    loop {
+        let listing = connection
+            .client()
+            .list_records(volume, Some(Stream::Data), after, PAGE_MAX);
+        let page = listing.await?;
+        let Some(last) = page.last() else {
+            return Ok(newest);
+        };
+        after = last.datafile;
+        newest = page
+            .iter()
+            .map(|record| record.epoch)
+            .fold(newest, Epoch::max);
+    }
 }
 
 /// Whether metad knows of a loss in any state of the volume.
@@ -112,18 +165,21 @@ impl AcceptArguments {
         self.accept_loss && !self.apply
     }
 
-    /// Makes the directory through which the writer gets what other sources have of the damaged datafiles.
-    pub(super) fn dir_for_copies(
+    /// Prepares for the copies that the sources have, if there are sources and a loss may be accepted.
+    pub(super) fn prepare_copies(
         &self,
         scratch: &ScratchVolume,
-        has_sources: bool,
-    ) -> anyhow::Result<Option<PathBuf>> {
-        if !(self.accept_loss && has_sources) {
+        sources: Option<&GivenDisks>,
+    ) -> anyhow::Result<Option<GivenCopies>> {
+        let Some(sources) = sources.filter(|_| self.accept_loss) else {
             return Ok(None);
-        }
+        };
         let dir = std::path::absolute(scratch.dir.path().join("copies"))?;
         std::fs::create_dir(&dir).with_context(|| format!("creating {}", dir.display()))?;
-        Ok(Some(dir))
+        Ok(Some(GivenCopies {
+            dir,
+            mirrors: sources.mirror_count(),
+        }))
     }
 
     /// Explains a critical status beside a check that has found nothing.
@@ -141,56 +197,39 @@ impl AcceptArguments {
         &self,
         scratch: &ScratchVolume,
         outcome: &FsckOutcome,
-        copies: Option<&Path>,
+        copies: Option<&GivenCopies>,
     ) -> anyhow::Result<()> {
         if self.without_copies {
             return Ok(());
         }
-        if let Some(dir) = copies {
-            let mut damaged = outcome.damaged_datafiles.iter();
-            let Some(id) = damaged.find(|id| !dir.join(id.to_string()).exists()) else {
-                return Ok(());
+        check_mirrors(scratch, copies.map_or(0, |copies| copies.mirrors)).await?;
+        let Some(copies) = copies else {
+            return match outcome.unrecorded_datafiles.is_empty() {
+                true => Ok(()),
+                false => Err(unused_copy(
+                    "a mirror, or a disk that the recovery could not read, may have the missing data. Add each with \
+                     `--repair --from`",
+                )),
             };
-            return Err(unused_copy(&format!(
+        };
+        let mut damaged = outcome.damaged_datafiles.iter();
+        match damaged.find(|id| !copies.dir.join(id.to_string()).exists()) {
+            None => Ok(()),
+            Some(id) => Err(unused_copy(&format!(
                 "the sources lack datafile {id}, but may have its files from before a compaction. First try to get \
                  the files that `qsfs fsck` lists with `qsfs extract`"
-            )));
+            ))),
         }
-        if !outcome.unrecorded_datafiles.is_empty() {
-            return Err(unused_copy(
-                "a mirror, or a disk that the recovery could not read, may have the missing data. Add each with \
-                 `--repair --from`",
-            ));
-        }
-        let connection = ClusterConnection::without_file(scratch.context.clone())?;
-        let name = scratch.options.volume.as_str();
-        let volumes = connection.client().status().await?.volumes;
-        let mut mirrors = volumes
-            .iter()
-            .filter(|volume| volume.name == name)
-            .flat_map(|volume| &volume.mirrors);
-        mirrors.next().map_or(Ok(()), |mirror| {
-            Err(unused_copy(&format!(
-                "the mirror {} may have the missing data. Add it with `--repair --from`",
-                printable(&mirror.target)
-            )))
-        })
     }
 
     /// Fails if the command would become the writer without the cache of the last one.
     async fn check_state_dir(&self, scratch: &ScratchVolume) -> anyhow::Result<()> {
         let name = &scratch.options.volume;
-        let volume = ClusterConnection::without_file(scratch.context.clone())?
-            .volume(name)
-            .await?;
         let dir = match &self.state_dir {
             Some(dir) => dir.clone(),
             None => crate::volume::rename::follow(&scratch.context, name).await?,
         };
-        if self.without_copies
-            || ClientFile::load(&StateDir::new(&dir))?
-                .is_some_and(|file| file.epoch() == volume.epoch)
-        {
+        if self.without_copies || epoch_of_mount(&dir) >= Some(epoch_of_contents(scratch).await?) {
             return Ok(());
         }
         Err(unused_copy(&format!(
@@ -205,7 +244,7 @@ impl AcceptArguments {
         &self,
         scratch: &ScratchVolume,
         cluster: Option<&Path>,
-        copies: Option<&Path>,
+        copies: Option<&GivenCopies>,
         check: impl AsyncFn() -> anyhow::Result<FsckOutcome>,
     ) -> anyhow::Result<FsckOutcome> {
         let checking = async {
@@ -216,7 +255,7 @@ impl AcceptArguments {
             let mut consent = LossConsent {
                 damaged: None,
                 gone: self.gone.clone(),
-                copies: copies.map(Path::to_owned),
+                copies: copies.map(|copies| copies.dir.clone()),
             };
             let mut outcome = check().await;
             if outcome.is_err() && has_lost_names(scratch).await? {
@@ -274,7 +313,7 @@ impl AcceptArguments {
         &self,
         scratch: &ScratchVolume,
         outcome: &FsckOutcome,
-        copies: Option<&Path>,
+        copies: Option<&GivenCopies>,
     ) -> anyhow::Result<()> {
         let damaged = outcome.damaged_datafiles.len();
         if damaged == 0 && !has_lost_data(scratch).await? {

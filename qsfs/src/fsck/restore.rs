@@ -30,8 +30,10 @@ pub(super) struct RestoreArguments {
 }
 
 impl RestoreArguments {
-    pub(super) const fn has_sources(&self) -> bool {
-        !self.from.is_empty()
+    /// Returns the sources, if any are given.
+    pub(super) fn find(&self, scratch: &ScratchVolume) -> anyhow::Result<Option<GivenDisks>> {
+        let find = || GivenDisks::find(&scratch.kit, &self.from, self.credentials.as_deref());
+        (!self.from.is_empty()).then(find).transpose()
     }
 
     /// Runs `check`. If sources are given, it is repeated for as long as they restore something.
@@ -42,10 +44,9 @@ impl RestoreArguments {
         rests: Option<&Path>,
         check: impl AsyncFn() -> anyhow::Result<FsckOutcome>,
     ) -> anyhow::Result<FsckOutcome> {
-        if self.from.is_empty() {
+        let Some(given) = self.find(scratch)? else {
             return check().await;
-        }
-        let given = GivenDisks::find(&scratch.kit, &self.from, self.credentials.as_deref())?;
+        };
         let dir = TemporaryDir::for_disks(Some(scratch.dir.path()), &given)?;
         let sources = given.open(dir.path())?;
         let mut metad = scratch.context.client(ClientId::random(&mut os_rng()))?;

@@ -144,10 +144,13 @@ fn an_accepted_loss_keeps_failing_and_everything_else_is_whole_again() {
         (from_all_disks(&cluster), "disks"),
         (format!("{KIT} --from ~/usb"), "mirrored"),
     ] {
-        cluster
+        let output = cluster
             .run(&format!("extract {from} --to ~/{to}"))
             .code_is(14);
+        let printed = output.stdout + &output.stderr;
+        assert!(!printed.contains("complete state"), "{printed}");
         assert_eq!(failing(&cluster, to), lost);
+        cluster.run(&format!("drill files {from}")).ok();
     }
     cluster.destroy("client");
     cluster.mount();
@@ -319,6 +322,10 @@ fn no_chunk_is_given_up_that_a_mirror_has() {
     let accept = "--accept-loss --apply";
     let sources = "--repair --from ~/usb";
     let state = "--state-dir ~/client";
+    // The empty state directory of this command then passed for that of the last writer, and the right one did not.
+    cluster
+        .run(&format!("snapshot create files later {KIT}"))
+        .ok();
     for (options, missing) in [
         (state, "the mirror"),
         ("--repair --from ~/older", "qsfs extract"),
@@ -329,6 +336,15 @@ fn no_chunk_is_given_up_that_a_mirror_has() {
             .code_is(14)
             .fails_naming(&[missing, "--without-copies"]);
     }
+    // A mirror that was left out went unnoticed as soon as another source was given.
+    cluster.run("mirror files ~/newer").code_is(14);
+    cluster
+        .run(&format!(
+            "fsck files {KIT} {accept} {state} --repair --from ~/newer"
+        ))
+        .code_is(14)
+        .fails_naming(&["each of the mirrors", "usb"]);
+    cluster.run("mirror files ~/newer --forget").ok();
     assert_eq!(
         check(&mut cluster, &format!("{accept} {sources} {state}"), 0)["accepted_files"],
         json!(lost)
@@ -409,7 +425,7 @@ fn datafiles_that_a_recovery_has_not_found_are_reported_and_taken_from_the_mirro
     assert_eq!(plan["unreadable_files"].as_array().unwrap().len(), 40);
     let accept = "--accept-loss --apply";
     let sources = "--repair --from ~/usb";
-    for (options, missing) in [("", "a mirror"), (sources, "the sources lack")] {
+    for (options, missing) in [("", "the mirror"), (sources, "the sources lack")] {
         cluster
             .run(&format!("fsck files {KIT} {accept} {options}"))
             .code_is(14)

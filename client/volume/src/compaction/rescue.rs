@@ -83,7 +83,9 @@ pub(crate) enum RescueError {
     Unconfirmed,
     #[error("cannot read what the other sources have of it: {0}")]
     Copy(std::io::Error),
-    #[error("the backends have no room for a copy")]
+    #[error(
+        "there is no room for a copy; first raise the storage limit, add a disk, or delete files"
+    )]
     NoRoom,
     #[error("earlier copies are not pushed yet")]
     PushStalled,
