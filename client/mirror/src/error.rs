@@ -66,6 +66,9 @@ pub enum MirrorError {
     /// A file of the mirror has wrong bytes.
     #[error("{0} of the mirror is damaged")]
     Damaged(String),
+    /// The server works, but does not deliver this object, for example because it has archived it.
+    #[error(transparent)]
+    Withheld(Box<Self>),
     /// A later version of QSFS has written a state.
     #[error("{0} of the mirror has a format that this version of qsfs does not know; upgrade it")]
     NewerFormat(String),
@@ -124,6 +127,7 @@ impl MirrorError {
             Self::Metad(error) => error.kind(),
             Self::Missing(_)
             | Self::Damaged(_)
+            | Self::Withheld(_)
             | Self::Unreadable { .. }
             | Self::Lost { .. }
             | Self::WrongShard(_) => ErrorKind::DataUnavailable,
@@ -141,7 +145,10 @@ impl MirrorError {
 
     /// Whether one file is lost, while the target as a whole works.
     pub const fn is_loss(&self) -> bool {
-        matches!(self, Self::Missing(_) | Self::Damaged(_))
+        matches!(
+            self,
+            Self::Missing(_) | Self::Damaged(_) | Self::Withheld(_)
+        )
     }
 
     /// Whether deleting files may help. Providers report a full bucket in many ways.

@@ -4,7 +4,7 @@ use crate::error::MirrorError;
 use crate::format::catalog::Catalog;
 use crate::format::object::{HASH_BYTES, MirroredDatafile};
 use crate::format::state::{DatafileList, MirrorState, StateCopy, StateFile, TextHash, parse_list};
-use crate::format::{LISTS_DIR, OBJECTS_DIR, STATES_DIR};
+use crate::format::{LISTS_DIR, OBJECTS_DIR, README_FILE, STATES_DIR};
 use crate::target::{Contents, MirrorPlace, Target};
 use bytes::Bytes;
 use futures::future::{FutureExt, join_all};
@@ -18,6 +18,8 @@ use std::sync::Arc;
 
 /// Wrong bytes are fetched this often, because a server may have damaged them only on their way.
 const READ_ATTEMPTS: usize = 3;
+/// One failure while other files are delivered proves nothing, because an outage may just have ended.
+const WITHHELD_AFTER_FAILURES: u32 = 2;
 /// The number of states, and of lists, that are read at the same time.
 const TEXTS_AHEAD: usize = 8;
 /// An object is verified in ranges of this size.
@@ -219,7 +221,29 @@ impl Mirror {
         let bytes = range.end - range.start;
         let accept =
             |read: Bytes| (read.len() as u64 == bytes).then(|| open(object.convert(read)))?;
-        self.read(object.path(), Some(range), accept).await
+        let mut failures = 0;
+        loop {
+            let error = match self.read(object.path(), Some(range.clone()), &accept).await {
+                Err(error) => error,
+                read => return read,
+            };
+            let MirrorError::Bucket { source, .. } = &error else {
+                return Err(error);
+            };
+            if !(source.is_archived() || (source.may_be_damage() && self.delivers_others().await)) {
+                return Err(error);
+            }
+            failures += 1;
+            if source.is_archived() || failures == WITHHELD_AFTER_FAILURES {
+                return Err(MirrorError::Withheld(Box::new(error)));
+            }
+        }
+    }
+
+    /// Whether the target answers a request for another file, so that there is no outage.
+    async fn delivers_others(&self) -> bool {
+        let read = self.target.get(README_FILE, None).await;
+        read.err().is_none_or(|error| error.is_loss())
     }
 
     /// Downloads an object, and returns whether it is the one of its name, and has the hash with which it ends.
@@ -227,7 +251,10 @@ impl Mirror {
         for _ in 0..READ_ATTEMPTS {
             match self.has_its_hash(object).await {
                 Ok(false) => {}
-                Err(error) if error.is_loss() => break,
+                Err(error) if error.is_loss() => {
+                    tracing::debug!(%error, "an object of the mirror cannot be read");
+                    break;
+                }
                 other => return other,
             }
         }

@@ -292,10 +292,15 @@ impl Target for DirectoryTarget {
         };
         // These errors concern one file only as long as the disk is there.
         match errno {
-            Some(Errno::NOENT) if self.is_plugged_in().await == Some(true) => {
+            Some(Errno::NOENT | Errno::NOTDIR | Errno::ISDIR)
+                if self.is_plugged_in().await == Some(true) =>
+            {
                 Err(MirrorError::Missing(path.to_owned()))
             }
-            Some(Errno::IO) if self.is_plugged_in().await == Some(true) => {
+            // ext4 and XFS report damaged structures with the last two.
+            Some(Errno::IO | Errno::UCLEAN | Errno::BADMSG)
+                if self.is_plugged_in().await == Some(true) =>
+            {
                 Err(MirrorError::Damaged(path.to_owned()))
             }
             _ => read.map(Bytes::from),

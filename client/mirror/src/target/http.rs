@@ -137,6 +137,15 @@ impl BucketFault {
         matches!(self.status_and_code(), (404, code) if code != "NoSuchBucket")
     }
 
+    pub(crate) fn is_archived(&self) -> bool {
+        self.status_and_code().1 == "InvalidObjectState"
+    }
+
+    /// Whether a damaged object can cause this. Garage, for example, answers 503 or breaks its answer off.
+    pub(crate) fn may_be_damage(&self) -> bool {
+        matches!(self, Self::Network(_)) || self.status_and_code().0 >= 500
+    }
+
     pub(super) fn is_beyond_end(&self) -> bool {
         self.status_and_code().0 == 416
     }

@@ -157,6 +157,15 @@ async fn a_directory_gets_whole_files_or_nothing_and_is_never_made_again() {
     let broken = stream::iter([Ok("half".into()), Err(MirrorError::WrongShard(0))]);
     assert!(target.put("lists/a", 8, broken.boxed()).await.is_err());
     assert!(target.get("lists/a", None).await.unwrap_err().is_loss());
+    // A check of the filesystem can turn a directory into a file.
+    mirror.put_text("objects/00", String::new()).await.unwrap();
+    assert!(
+        target
+            .get("objects/00/a", None)
+            .await
+            .unwrap_err()
+            .is_loss()
+    );
 
     std::fs::rename(&usb, dir.path().join("unplugged")).unwrap();
     assert!(mirror.put_text("lists/a", "text".to_owned()).await.is_err());

@@ -70,7 +70,8 @@ impl MirrorCopy<'_> {
             return None;
         }
         match self.mirror.read_object(self.name, range, Some).await {
-            Err(error) if !error.is_loss() => {
+            // Nothing must be given up that the server may deliver later.
+            Err(error) if !error.is_loss() || matches!(error, MirrorError::Withheld(_)) => {
                 self.outage = Some(error);
                 None
             }

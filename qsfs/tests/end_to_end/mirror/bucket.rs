@@ -206,6 +206,15 @@ fn a_bucket_costs_what_has_changed_and_survives_a_faulty_network() {
         .run(&format!("extract {from} --to ~/one"))
         .fails_naming(&["403", "the same command continues"]);
 
+    // An archived object ended each extraction, and the check that had met it left no trace.
+    proxy.set_mode(ProxyMode::ArchivesData);
+    cluster
+        .run(&format!("extract {from} --to ~/archived"))
+        .code_is(14);
+    proxy.take_traffic();
+    mirror(&cluster, &format!("{target} --check=all"));
+    assert!(proxy.take_traffic().count("PUT", "/data-") > 0);
+
     // Some servers refuse a damaged object instead of returning it.
     proxy.set_mode(ProxyMode::DeniesOriginalNames);
     assert_extracts(&cluster, &from, "mnt");

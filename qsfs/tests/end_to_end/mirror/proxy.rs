@@ -16,6 +16,8 @@ pub(super) enum ProxyMode {
     DeniesDeletes,
     /// Refuses to deliver file contents.
     DeniesData,
+    /// Answers that all file contents are archived, until the next upload of some.
+    ArchivesData,
     /// Delivers only the spares of states, journals and checkpoints.
     DeniesOriginalNames,
 }
@@ -126,6 +128,14 @@ impl ProxyState {
                 && (request.contains("/meta-") || request.contains("/states/0")))
         {
             fault = Some(ProxyFault::Status("403 Forbidden"));
+        }
+        if mode == ProxyMode::ArchivesData && request.contains("/data-") {
+            if request.starts_with("GET") {
+                let body = "<Error><Code>InvalidObjectState</Code></Error>";
+                let head = "HTTP/1.1 403 Forbidden\r\nconnection: close\r\ncontent-length";
+                return write!(client, "{head}: {}\r\n\r\n{body}", body.len());
+            }
+            *self.mode.lock() = ProxyMode::Faithful;
         }
         if let Some(ProxyFault::Status(status)) = fault {
             return write!(
