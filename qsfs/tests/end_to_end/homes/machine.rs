@@ -202,6 +202,14 @@ impl Machine {
         qsfs_jepsen_tests::wait_for_success("the mount", || self.run("cache status @-mount"));
     }
 
+    /// A standby is mounted writable, and makes its mount read-only a moment later.
+    #[track_caller]
+    pub(crate) fn wait_until_read_only(&self) {
+        wait_for(&format!("a read-only mount on {}", self.name), || {
+            holds(!self.is_writable(), "it is writable")
+        });
+    }
+
     pub(crate) fn is_writable(&self) -> bool {
         let flags = nix::sys::statvfs::statvfs(&self.mount()).map(|found| found.flags());
         process::is_mounted(&self.mount())

@@ -86,7 +86,7 @@ fn the_homes_of_d220db25_start_hand_back_and_continue_their_mirror() {
 
     // The second home had taken over.
     wait_for("the writer", || holds(par.is_writable(), "read-only"));
-    assert!(!ams.is_writable());
+    ams.wait_until_read_only();
     fs::write(par.mount().join("note"), "at par").unwrap();
     wait_for_success("a push to both homes", || par.run("sync @-mount"));
     ams.wait_to_read("note", "at par");

@@ -270,6 +270,15 @@ fn a_home_reads_on_until_its_owner_discards_a_lost_tail() {
 fn a_shared_home_reads_without_the_main_home_and_writes_after_a_takeover() {
     let Some(site) = site() else { return };
     let [mut ams, par] = homes(&site, "--mount-as shared");
+    // The tail reaches a new home only some seconds after it has joined.
+    ams.qsfs.wait_status("a tail at both homes", |status| {
+        let mut at_par = status.backends.iter().filter(|one| one.location == "par");
+        let members = status.volumes[0]
+            .tail
+            .iter()
+            .flat_map(|tail| &tail.backends);
+        at_par.any(|backend| members.clone().any(|member| member.0 == backend.id))
+    });
     pass_note(&par, &ams, "one");
     ams.power_off();
     wait_for_mode(&par.mount(), "ro");

@@ -31,7 +31,7 @@ fn a_cluster_grows_from_one_home_to_three() {
 
     let token = par.set_up_server(&join(&token, "par"));
     par.wait_to_read("note", "one");
-    assert!(!par.is_writable());
+    par.wait_until_read_only();
     follow_advice(&ams, "can survive the loss of a whole location");
     let status = ams
         .qsfs

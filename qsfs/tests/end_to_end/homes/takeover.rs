@@ -84,7 +84,7 @@ fn the_second_home_reads_takes_over_with_the_tail_and_hands_back() {
 
     ams.power_on();
     ams.wait_to_read("ledger", "pushed\nin the tail\nafter the takeover\n");
-    assert!(!ams.is_writable());
+    ams.wait_until_read_only();
     // The tail had everything that the former writer has not pushed, so no finding stays.
     wait_until_healthy(&ams);
     assert_eq!(ams.qsfs.status().unwrap().quorum.leader, "par");
@@ -110,7 +110,7 @@ fn the_second_home_reads_takes_over_with_the_tail_and_hands_back() {
     append(&ams, "at home again");
     let all = "pushed\nin the tail\nafter the takeover\nbefore the hand-back\nat home again\n";
     par.wait_to_read("ledger", all);
-    assert!(!par.is_writable());
+    par.wait_until_read_only();
     fs::remove_file(site.base().join("busy")).unwrap();
     busy.wait().unwrap();
 

@@ -320,5 +320,5 @@ fn homes_whose_clocks_differ_store_backups_and_keep_one_writer() {
     fs::write(par.machine.mount().join("file"), "at par").unwrap();
     ams.machine.power_on();
     ams.machine.wait_to_read("file", "at par");
-    assert!(!ams.machine.is_writable());
+    ams.machine.wait_until_read_only();
 }
