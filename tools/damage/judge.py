@@ -6,7 +6,7 @@ from pathlib import Path
 
 from faults import Damage, Fault
 from specimen import Specimen, Step, Tree
-from structures import FILE_HEADER_BYTES, FRAME_HEADER_BYTES, Survey, shifted
+from structures import FILE_HEADER_BYTES, FRAME_HEADER_BYTES, Survey, overlap, shifted
 
 DATA_UNAVAILABLE = 14
 INCOMPLETE = ".qsfs-incomplete"
@@ -51,13 +51,22 @@ class Case:
     def is_hit(self, path: Path, span: range) -> bool:
         return any(damage.hits(path, span) for damage in self.damages)
 
+    def is_changed(self, path: Path, span: range) -> bool:
+        """Like `is_hit`, but a zeroed sector does no harm to the zeros in the header of an object."""
+        for damage in self.damages:
+            hit = overlap(span, damage.span)
+            was_zero = not any(self.survey.contents[path][hit.start : hit.stop])
+            if damage.hits(path, span) and not (damage.fault == Fault.SECTOR and was_zero):
+                return True
+        return False
+
     def can_read(self, datafile: int, span: range) -> bool:
         """Whether each byte of a part of an object is intact in its own shard, or in enough others."""
         pieces = [piece for piece in self.survey.pieces if piece.datafile == datafile]
         size = pieces[0].shard_bytes
         for shard in range(span.start // size, span[-1] // size + 1):
             in_shard = shifted(span, -shard * size)
-            hit = {piece.shard for piece in pieces if self.is_hit(piece.path, piece.in_file(in_shard))}
+            hit = {piece.shard for piece in pieces if self.is_changed(piece.path, piece.in_file(in_shard))}
             intact = {piece.shard for piece in pieces} - hit
             if shard not in intact and len(intact) < pieces[0].needed:
                 return False

@@ -122,8 +122,9 @@ class Survey:
         self.objects = objects
         self.places: list[Place] = []
         self.pieces: list[Piece] = []
+        self.contents: dict[Path, bytes] = {}
         for path in sorted(path for source in sources for path in source.rglob("*") if path.is_file()):
-            raw = path.read_bytes()
+            raw = self.contents[path] = path.read_bytes()
             if path.suffix == ".zdb":
                 self.add_datafile(path, raw)
             elif path.match("tails/*/0*"):
