@@ -125,6 +125,16 @@ struct StateView {
     absences: Vec<Absence>,
 }
 
+impl StateView {
+    /// Fills in what the replicated state says about a volume.
+    fn add_to(&self, id: qsfs_zstor::id::VolumeId, status: &mut VolumeStatus) {
+        self.retention.add_to(id, status);
+        status.set_aside = self.set_aside.get(&id).copied();
+        status.mirrors = self.mirrors.get(&id).cloned().unwrap_or_default();
+        status.unrecorded = self.unrecorded.get(&id).copied().unwrap_or(0);
+    }
+}
+
 /// The status as `caller` may see it: only the volumes that its certificate permits.
 pub(super) async fn gather(
     caller: &PeerIdentity,
@@ -426,10 +436,7 @@ fn assemble(
             if let Some(reason) = fence_of_writer(volume, view, &state.fenced) {
                 inputs.push_blocked = reason;
             }
-            state.retention.add_to(volume.id, &mut inputs.status);
-            inputs.status.set_aside = state.set_aside.get(&volume.id).copied();
-            inputs.status.mirrors = state.mirrors.get(&volume.id).cloned().unwrap_or_default();
-            inputs.status.unrecorded = state.unrecorded.get(&volume.id).copied().unwrap_or(0);
+            state.add_to(volume.id, &mut inputs.status);
             let (left, limited_by) = domains.apply(inputs.status.loss_budget);
             inputs.status.may_still_fail = Some(left);
             inputs.status.limited_by = limited_by;
