@@ -352,6 +352,14 @@ fn no_chunk_is_given_up_that_a_mirror_has() {
     cluster.shell("rm -r client");
     cluster.mount();
     assert_eq!(failing(&cluster, "mnt/.snapshots/kept"), lost);
+    // These files have the right size and time, so the extraction took them for good copies.
+    let extract = format!("extract {KIT} --from ~/found-later --to ~/mnt d");
+    cluster.run(&extract).fails_naming(&["lists"]);
+    for name in &lost {
+        fs::remove_file(cluster.path("mnt").join(name)).unwrap();
+    }
+    cluster.run(&extract).ok();
+    assert_eq!(failing(&cluster, "mnt"), [""; 0]);
     check(&mut cluster, "--state 1 --repair --from ~/found-later", 0);
 }
 

@@ -402,6 +402,14 @@ impl Extraction<'_> {
         }
         match existing {
             Existing::Nothing => self.add_steps(file, counts),
+            Existing::Same
+                if self
+                    .target
+                    .is_unreadable(file.path.path(), &file.attributes) =>
+            {
+                self.reporter
+                    .problem(file.path.path(), FileFault::Unreadable)
+            }
             Existing::Same => {
                 self.reporter.report.known += 1;
                 Ok(())

@@ -56,6 +56,9 @@ pub enum FileFault {
     /// The name is taken.
     #[error("not written: a different file has this name, and was not replaced")]
     Taken,
+    /// The target has the file, but gives an I/O error for it.
+    #[error("not written: the file with this name cannot be read; remove it, and extract again")]
+    Unreadable,
     /// No mount can have made this entry.
     #[error("not written: the entry is invalid in the volume")]
     Invalid,

@@ -5,7 +5,7 @@ use super::work_dir::ExtractDir;
 use crate::disks::DiskError;
 use crate::local_file::{LocalFile, is_same, mtime_error_ns};
 use qsfs_fs::namespace::{Attributes, Time};
-use rustix::fs::{AtFlags, Mode, OFlags, Stat};
+use rustix::fs::{AtFlags, FsWord, Mode, OFlags, Stat};
 use rustix::io::Errno;
 use std::ffi::OsStr;
 use std::fs::File;
@@ -18,6 +18,8 @@ const DIRECTORY: OFlags = OFlags::DIRECTORY
     .union(OFlags::CLOEXEC);
 /// Two files are compared in blocks of this size.
 const COMPARED_BYTES: usize = 256 << 10;
+/// The type that `statfs` gives for every FUSE filesystem.
+const FUSE_TYPE: FsWord = 0x6573_5546;
 
 /// What the target has at the place of a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -34,6 +36,8 @@ pub(super) struct Target {
     last: Option<(PathBuf, OwnedFd)>,
     /// The most by which the filesystem rounds times. That is two seconds on FAT.
     rounding_ns: u128,
+    /// Whether the target may be a part of a damaged volume, whose files keep their size and time.
+    may_be_damaged: bool,
 }
 
 /// Splits a path of the target into its directory and its name.
@@ -68,7 +72,9 @@ impl Target {
         };
         let set = LocalFile::Open(file.as_fd()).set_times(time, time);
         let kept = set.and_then(|()| rustix::fs::fstat(&file));
+        let is_fuse = rustix::fs::fstatfs(&file).is_ok_and(|found| found.f_type == FUSE_TYPE);
         Ok(Self {
+            may_be_damaged: is_fuse && !dir.is_new_target(),
             root: root.map_err(DiskError::io("open", dir.target()))?,
             last: None,
             rounding_ns: kept.map_or(0, |kept| mtime_error_ns(&kept, time).min(2_000_000_000)),
@@ -106,6 +112,17 @@ impl Target {
             Some(found) if is_same(&found, file, self.rounding_ns) => Existing::Same,
             Some(_) => Existing::Other,
         })
+    }
+
+    /// Whether reading an existing file gives an I/O error. It is tried only where damage is the likely reason for the
+    /// extraction, because a continued extraction would otherwise read all finished files again.
+    pub(super) fn is_unreadable(&mut self, path: &Path, file: &Attributes) -> bool {
+        self.may_be_damaged
+            && file.kind() == libc::S_IFREG
+            && self.open_file(path).is_ok_and(|mut found| {
+                let read = io::copy(&mut found, &mut io::sink());
+                read.is_err_and(|error| error.raw_os_error() == Some(libc::EIO))
+            })
     }
 
     /// Whether `path` is a regular file with the size and time of `file`, and with the bytes of `part`.
