@@ -110,7 +110,10 @@ connect_to_switch() {
 }
 
 # install_package MACHINE: leaves the output in $work/log.
-install_package() { documented "$1" 'apt install ./qsfs.deb' >"$work/log" 2>&1 || { cat "$work/log"; return 1; }; }
+# On a machine that has read its package lists, apt asks whether to install the recommended packages too.
+install_package() {
+  documented "$1" 'apt install ./qsfs.deb' <<<y >"$work/log" 2>&1 || { cat "$work/log"; return 1; }
+}
 
 # copy FROM TO FILE...: copies files between the home directories of root.
 copy() { on "$1" "tar c ${*:3}" | on "$2" 'tar x'; }
