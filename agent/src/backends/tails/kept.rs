@@ -3,8 +3,8 @@
 //! While the push that has replaced a segment would not survive the loss of another location, the segment may be all
 //! that `qsfs extract` finds of its changes. The oldest segments continue the safe state, so they come first.
 //!
-//! After a takeover or a restore, an older segment may have changes that the new writer has never seen. It stays for as
-//! long as unknown pieces do.
+//! After a takeover or a restore, an older segment may have changes that the new writer has never seen. It stays for 30
+//! days, like the pieces that the restored metadata does not know.
 
 use super::sweep::restored_epoch;
 use qsfs_proto::api::{MetadError, SegmentId};
