@@ -2,4 +2,5 @@
 
 pub use crate::codec::remains::StripeRemains;
 pub use crate::codec::spare_buffers::{SharedSpareBuffers, SpareBuffers};
+pub use crate::key::RetiredKeys;
 pub use crate::placement::names::{NamesMargin, names_geometry, names_margin, place_names};

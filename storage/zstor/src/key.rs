@@ -32,6 +32,18 @@ pub struct VolumeKey {
     current: Zeroizing<[u8; VOLUME_KEY_BYTES]>,
     /// The secrets from before rotations, the oldest first.
     former: Zeroizing<Vec<[u8; VOLUME_KEY_BYTES]>>,
+    retired: RetiredKeys,
+}
+
+/// The oldest secrets of a key, which the present state of the volume has not needed since a re-encryption. They open
+/// nothing, so that whoever has stolen one cannot forge data with it. A later retirement compares as greater.
+#[doc(hidden)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct RetiredKeys {
+    /// The number of these secrets.
+    pub count: usize,
+    /// The epoch of the writer that has ended the re-encryption.
+    pub epoch: Epoch,
 }
 
 impl VolumeKey {
@@ -47,6 +59,7 @@ impl VolumeKey {
         Self {
             current: Zeroizing::new(bytes),
             former: Zeroizing::default(),
+            retired: RetiredKeys::default(),
         }
     }
 
@@ -62,7 +75,52 @@ impl VolumeKey {
         Self {
             current: next.current.clone(),
             former: Zeroizing::new(former),
+            retired: self.retired,
         }
+    }
+
+    /// Returns which of the former secrets are retired.
+    #[doc(hidden)]
+    pub const fn retired(&self) -> RetiredKeys {
+        self.retired
+    }
+
+    /// Returns this key with another retirement. The current secret is never retired.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_retired(&self, retired: RetiredKeys) -> Self {
+        let retired = match retired.count.min(self.former.len()) {
+            0 => RetiredKeys::default(),
+            count => RetiredKeys { count, ..retired },
+        };
+        Self {
+            retired,
+            ..self.clone()
+        }
+    }
+
+    /// Returns the key for earlier states of the volume, which may need any secret.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn for_earlier_states(&self) -> Self {
+        self.with_retired(RetiredKeys::default())
+    }
+
+    /// Returns the key for a volume whose last rollback, takeover or recovery has begun this epoch. If that came after
+    /// the retirement, the volume may have gone back to data with a retired secret.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn after_setback(&self, begun: Epoch) -> Self {
+        match begun > self.retired.epoch {
+            true => self.for_earlier_states(),
+            false => self.clone(),
+        }
+    }
+
+    /// The secrets that open data, each as a key of its own, from the current one to the oldest.
+    pub(crate) fn trusted(&self) -> impl Iterator<Item = Self> + '_ {
+        let count = self.former.len() + 1 - self.retired.count;
+        self.generations().rev().take(count)
     }
 
     /// Each secret as a key of its own, from the oldest to the current one.
@@ -218,6 +276,20 @@ mod tests {
             *base,
             *VolumeKey::from_bytes([8; 32]).derive(CHUNK_KEY_CONTEXT, &ids)
         );
+    }
+
+    #[test]
+    fn retired_secrets_stay_retired_until_the_volume_is_set_back() {
+        let secret = |byte| VolumeKey::from_bytes([byte; 32]);
+        let trusted = |key: &VolumeKey| Vec::from_iter(key.trusted().map(|one| one.expose()[0]));
+        let key = secret(0).rotated(&secret(1)).with_retired(RetiredKeys {
+            count: 9,
+            epoch: Epoch(5),
+        });
+        assert_eq!(trusted(&key), [1]);
+        assert_eq!(trusted(&key.rotated(&secret(2))), [2, 1]);
+        assert_eq!(trusted(&key.after_setback(Epoch(5))), [1]);
+        assert_eq!(trusted(&key.after_setback(Epoch(6))), [1, 0]);
     }
 
     #[test]

@@ -76,7 +76,7 @@ impl MessagePlace {
             compressed: *compressed == 1,
         };
         let ids = self.with_salt(Salt::from_bytes(*salt));
-        key.generations().rev().find_map(|key| {
+        key.trusted().find_map(|key| {
             ChunkOpener::new(&key, &ids)
                 .open(self.series, chunk, plain_bytes, cipher.to_vec())
                 .ok()

@@ -248,7 +248,7 @@ impl ObjectHeader {
         let ids = ObjectIds::from_bytes(&decode_ids(bytes)).ok_or(ObjectError::Magic)?;
         let chunk_bytes = u32::from_le_bytes(array(bytes, 12));
         let plain_bytes = u64::from_le_bytes(array(bytes, 16));
-        for key in key.generations().rev() {
+        for key in key.trusted() {
             match Self::decode(&key, &ids, chunk_bytes, plain_bytes, bytes) {
                 Err(ObjectError::Unauthentic) => {}
                 found => return Ok((found?, key)),

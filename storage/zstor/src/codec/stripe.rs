@@ -192,7 +192,7 @@ impl Stripe {
         bytes: &[u8],
     ) -> Result<(ObjectHeader, VolumeKey), ObjectError> {
         let ids = ObjectHeader::encryption_ids(&self.ids, bytes);
-        for key in key.generations().rev() {
+        for key in key.trusted() {
             match ObjectHeader::decode(&key, &ids, self.chunk_bytes, self.plain_bytes, bytes) {
                 Err(ObjectError::Unauthentic) => {}
                 found => return Ok((found?, key)),
