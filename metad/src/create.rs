@@ -1,5 +1,6 @@
 //! Creates the first metad of a cluster or one that joins, and runs it.
 
+use crate::disaster_recovery::authority::AuthorityReplacement;
 use crate::environment::{SystemClock, WallClock};
 use crate::node::datadir::{DataDir, NodeFile};
 use crate::node::{self, NodeError};
@@ -8,6 +9,7 @@ use crate::options::{
 };
 use crate::state::command::{Command, Entry, Genesis, MemberRow};
 use crate::state::settings;
+use crate::state_machine::StateMachineError;
 use openraft::BasicNode;
 use qsfs_proto::api::{MetadError, Mutation, Role};
 use qsfs_proto::ca::{CertificateAuthority, LEAF_VALIDITY};
@@ -43,12 +45,43 @@ pub async fn bootstrap_with(
     signatures: Signatures,
     metad_tokens: usize,
 ) -> Result<Bootstrapped, NodeError> {
+    let cluster = ClusterId::random(&mut os_rng());
+    bootstrap_cluster(cluster, options, signatures, metad_tokens).await
+}
+
+/// Starts a cluster again of which only the id is left. Like a restore that replaces the authority, this tells former
+/// kits and mounts that the cluster has another authority, and may lack what they have pushed.
+pub async fn bootstrap_again(
+    cluster: ClusterId,
+    options: BootstrapOptions,
+    signatures: Signatures,
+) -> Result<(), NodeError> {
+    // The node gets its directory only when both steps are done, so an interrupted attempt begins anew.
+    let data = options.data.clone();
+    let unfinished = data.with_added_extension("new");
+    drop(std::fs::remove_dir_all(&unfinished));
+    let options = BootstrapOptions {
+        data: unfinished.clone(),
+        ..options
+    };
+    bootstrap_cluster(cluster, options, signatures, 0).await?;
+    let replacement = AuthorityReplacement::prepare(&unfinished)?;
+    replacement.apply_with_tokens(signatures, 0).await?;
+    std::fs::rename(&unfinished, &data).map_err(StateMachineError::io("create", &data))?;
+    crate::backup::sync_parent(&data)
+}
+
+async fn bootstrap_cluster(
+    cluster: ClusterId,
+    options: BootstrapOptions,
+    signatures: Signatures,
+    metad_tokens: usize,
+) -> Result<Bootstrapped, NodeError> {
     settings::check(&options.settings)?;
     let life = options.certificate_life.unwrap_or(LEAF_VALIDITY);
     settings::check_certificate_life(life)?;
     let advertise = advertised_address(&options.listen, options.advertise.as_deref())?;
     let dir = DataDir::lock_new(&options.data)?;
-    let cluster = ClusterId::random(&mut os_rng());
     let authority = CertificateAuthority::create_with(cluster, signatures, None)?;
     let id = MetadId(1);
     let identity = authority.issue_for(Role::Metad, &id.to_string(), life)?;

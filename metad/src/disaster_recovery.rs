@@ -516,10 +516,20 @@ pub(crate) async fn first_entries(
 }
 
 async fn compact_log(raft: &Raft) -> Result<(), NodeError> {
-    let upto = raft.metrics().borrow().last_applied;
+    let waiting = raft.wait(Some(DEADLINE));
+    // Without a token, no write has waited for the first entries of the leader.
+    let applied = waiting.metrics(
+        |metrics| {
+            metrics.last_applied.is_some_and(|last| {
+                Some(last.index) == metrics.last_log_index
+                    && last.leader_id.term == metrics.current_term
+            })
+        },
+        "all entries are applied",
+    );
+    let upto = applied.await.map_err(failed)?.last_applied;
     let upto = upto.ok_or_else(|| failed("nothing is applied"))?;
     raft.trigger().snapshot().await.map_err(failed)?;
-    let waiting = raft.wait(Some(DEADLINE));
     let taken = waiting.metrics(
         |metrics| metrics.snapshot >= Some(upto),
         "a snapshot of all",

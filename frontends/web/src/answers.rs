@@ -63,6 +63,11 @@ pub(crate) fn safety(status: &Status) -> (StatusVerdict, String) {
             Warning,
             format!("Not all. Recent changes in {names} may be only on a disk that is missing."),
         )
+    } else if has_finding(status, &[FindingKind::RecoveryUnfinished]) {
+        (
+            Warning,
+            "Not yet. The files of a volume are still coming back from its mirror.".into(),
+        )
     } else if has_finding(status, &[FindingKind::DataStranded]) {
         (
             Warning,

@@ -85,6 +85,15 @@ impl AuthorityReplacement {
         self,
         signatures: Signatures,
     ) -> Result<(AuthorityFacts, Vec<JoinToken>), NodeError> {
+        self.apply_with_tokens(signatures, METAD_TOKENS).await
+    }
+
+    /// Works like [`Self::apply`], with at least this many tokens for metadata nodes.
+    pub(crate) async fn apply_with_tokens(
+        self,
+        signatures: Signatures,
+        metad_tokens: usize,
+    ) -> Result<(AuthorityFacts, Vec<JoinToken>), NodeError> {
         let Self {
             dir,
             node,
@@ -110,7 +119,7 @@ impl AuthorityReplacement {
             event: AuditEvent::new(&actor, AuditAction::Credential, "cluster", text),
         };
         let read = StateMachine::with_new_authority(dir.path(), &saved, new)?.read(|state| {
-            let metads = repeat_n(Role::Metad, state.former_members()?.len().max(METAD_TOKENS));
+            let metads = repeat_n(Role::Metad, state.former_members()?.len().max(metad_tokens));
             let roles: Vec<_> = metads
                 .chain(repeat_n(Role::Agent, state.agents()?.len()))
                 .collect();

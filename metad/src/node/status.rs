@@ -110,6 +110,7 @@ struct StateView {
     unrecorded: BTreeMap<qsfs_zstor::id::VolumeId, u64>,
     unsearched: Vec<Backend>,
     fork_findings: Vec<Finding>,
+    unfinished_recoveries: Vec<Finding>,
     safe_state_findings: BTreeMap<qsfs_zstor::id::VolumeId, Vec<Finding>>,
     set_aside: BTreeMap<qsfs_zstor::id::VolumeId, qsfs_proto::internal::SetAsideStatus>,
     members: Vec<MemberRow>,
@@ -280,6 +281,7 @@ fn state_view(state: &State<&Rows>, now_ms: u64) -> Result<StateView, KvError> {
         unrecorded,
         unsearched: state.unsearched_backends()?,
         fork_findings: stranded::find_in_forks(state)?,
+        unfinished_recoveries: recovery::find_unfinished(state)?,
         safe_state_findings,
         set_aside,
         members: state.members()?,
@@ -480,6 +482,8 @@ fn assemble(
     clocks::explain_silence(&view.clock_faults, members, &state.backends, &mut found);
     clocks::advise(members, &mut found);
     recovery::find(&inputs, &view.stored_backup, &mut found);
+    let is_shown = |one: &&Finding| volumes.iter().any(|shown| shown.status.name == one.subject);
+    found.extend(state.unfinished_recoveries.iter().filter(is_shown).cloned());
     pauses::find(&state.controls, now_ms, &mut found);
     found.extend(full_in_s.and_then(forecast::find));
     found.extend(absent_tails);

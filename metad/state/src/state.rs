@@ -40,6 +40,7 @@ mod mirrors;
 mod push_log;
 pub mod record_set;
 pub mod records;
+mod recovering;
 pub mod recovery;
 pub mod removed_volumes;
 mod repair_controls;
@@ -430,6 +431,7 @@ fn mutate<K: Kv>(
 ) -> Result<Applied, ApplyCommandError> {
     match mutation {
         Mutation::CreateVolume { .. } => volumes::create(state, mutation, now_ms),
+        Mutation::RecoverVolume { .. } => recovering::begin(state, mutation, now_ms),
         Mutation::AlterVolume { volume, settings } => volumes::alter(state, *volume, settings),
         Mutation::DeleteVolume { volume } => volumes::delete(state, *volume, now_ms),
         Mutation::AcquireLease {

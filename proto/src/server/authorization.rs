@@ -100,6 +100,7 @@ pub(super) fn permit_mutation(
         | Mutation::SetRetention { volume, .. }
         | Mutation::SetKitRecovery { volume, .. } => Allowed::Provisioner(*volume),
         Mutation::SetBackendIntent { .. }
+        | Mutation::RecoverVolume { .. }
         | Mutation::SetSettings(_)
         | Mutation::CreateToken { .. }
         | Mutation::RevokeToken { .. }

@@ -113,6 +113,10 @@ table!(mutations: Mutation;
         id: own(), name: "v1".parse().unwrap(), policy: volume(1).policy,
         key_id: KeyId::from_bytes([1; 16]), settings: VolumeSettings::default(),
     };
+    Mutation::RecoverVolume { .. } => ADMIN, Mutation::RecoverVolume {
+        id: own(), name: "v1".parse().unwrap(), policy: volume(1).policy, key_id: KeyId::from_bytes([1; 16]),
+        epoch: Epoch(1), client: ClientId::from_bytes([1; 16]),
+    };
     Mutation::AlterVolume { .. } => ADMIN,
         Mutation::AlterVolume { volume: own(), settings: VolumeSettings::default() };
     Mutation::DeleteVolume { .. } => ADMIN, Mutation::DeleteVolume { volume: own() };

@@ -86,6 +86,7 @@ wire_oneof!(Mutation in mutation;
         ReleaseDatafiles = ReleaseDatafiles { volume, epoch, datafiles },
         AcceptLoss = AcceptLoss { volume, epoch, datafiles },
         ReportUnrecorded = ReportUnrecorded { volume, epoch, datafiles },
+        RecoverVolume = RecoverVolume { id, name, policy, key_id, epoch, client },
         SwapShard = SwapShard { volume, datafile, shard, from, to, version },
         ReportShards = ReportShards { reports },
         RegisterAgent = RegisterAgent { location, node },

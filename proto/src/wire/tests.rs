@@ -815,6 +815,10 @@ arb_enum!(Mutation:
     |_| Self::DismissLostChanges,
     |r| Self::AcceptLoss { volume: Arb::arb(r), epoch: Arb::arb(r), datafiles: Arb::arb(r) },
     |r| Self::ReportUnrecorded { volume: Arb::arb(r), epoch: Arb::arb(r), datafiles: Arb::arb(r) },
+    |r| Self::RecoverVolume {
+        id: Arb::arb(r), name: Arb::arb(r), policy: Arb::arb(r), key_id: Arb::arb(r), epoch: Arb::arb(r),
+        client: Arb::arb(r),
+    },
     |r| Self::SetMainLocation { location: Arb::arb(r) },
     |r| Self::ReportMirror { volume: Arb::arb(r), report: Arb::arb(r), forget: Arb::arb(r) },
     |r| Self::SetStorageLimit { volume: Arb::arb(r), limit_bytes: Arb::arb(r) },

@@ -77,6 +77,11 @@ fn describe<K: Kv>(
             name.as_str(),
             format!("created with the policy {policy}"),
         ),
+        Mutation::RecoverVolume { name, .. } => of(
+            Creation,
+            name.as_str(),
+            "is being recovered from a mirror".into(),
+        ),
         Mutation::UndeleteVolume { volume, name } => {
             of_volume(Creation, volume, format!("brought back as {name}"))
         }

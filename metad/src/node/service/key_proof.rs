@@ -59,6 +59,7 @@ fn lease_use<'a>(
         // The writer would remove a snapshot for whoever asks.
         Mutation::RequestSnapshot { volume, .. } => Some((*volume, LeaseUse::Write(None))),
         Mutation::CreateVolume { .. }
+        | Mutation::RecoverVolume { .. }
         | Mutation::AlterVolume { .. }
         | Mutation::DeleteVolume { .. }
         | Mutation::RemoveVolume { .. }

@@ -87,6 +87,7 @@ fn of_writer(volume: &VolumeId, epoch: &Epoch) -> Ids<'static> {
 fn describe(mutation: &Mutation) -> (&'static str, Ids<'_>) {
     match mutation {
         Mutation::CreateVolume { id, .. } => ("create_volume", of_volume(id)),
+        Mutation::RecoverVolume { id, .. } => ("recover_volume", of_volume(id)),
         Mutation::AlterVolume { volume, .. } => ("alter_volume", of_volume(volume)),
         Mutation::DeleteVolume { volume } => ("delete_volume", of_volume(volume)),
         Mutation::AcquireLease { volume, .. } | Mutation::AcquireLeaseWithProof { volume, .. } => {

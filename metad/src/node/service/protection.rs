@@ -82,6 +82,7 @@ fn danger<K: Kv>(state: &State<K>, mutation: &Mutation) -> Result<Option<&'stati
             (has_node, "fence a node")
         }
         Mutation::CreateVolume { .. }
+        | Mutation::RecoverVolume { .. }
         | Mutation::AlterVolume { .. }
         | Mutation::DeleteVolume { .. }
         | Mutation::RemoveVolume { .. }
@@ -175,7 +176,9 @@ impl Service {
             }
             Mutation::ReplaceRecord { record, .. } => check_sizes(record)?,
             // The pieces of stored backups have the id of the cluster as their volume.
-            Mutation::CreateVolume { id, .. } if id.as_bytes() == caller.cluster.as_bytes() => {
+            Mutation::CreateVolume { id, .. } | Mutation::RecoverVolume { id, .. }
+                if id.as_bytes() == caller.cluster.as_bytes() =>
+            {
                 return Err(MetadError::Exists(format!("volume id {id}")).into());
             }
             _ => {}

@@ -1,6 +1,8 @@
-//! Findings about drills and about the backups on the backends.
+//! Findings about drills, the backups on the backends, and recoveries from mirrors.
 
 use super::findings::StatusInputs;
+use crate::state::State;
+use crate::state::kv::{Kv, KvError};
 use crate::stored_backup::writer::StoredBackupState;
 use qsfs_proto::api::DrillResult;
 use qsfs_proto::status::{Finding, FindingKind, StatusVerdict};
@@ -11,6 +13,27 @@ use std::time::Duration;
 const FAILING_MAX: Duration = Duration::from_secs(600);
 /// A drill is overdue when it is late by more than its interval or this time, whichever is shorter.
 const LATE_MAX_MS: u64 = 24 * 3_600_000;
+
+pub(super) fn find_unfinished<K: Kv>(state: &State<K>) -> Result<Vec<Finding>, KvError> {
+    let mut found = Vec::new();
+    for volume in state.volumes()? {
+        if state.is_recovering(volume.id)? {
+            let name = volume.name.as_str();
+            let text = format!(
+                "volume {name} has got {} from its mirror, and shows no files until it has all. If `qsfs recover \
+                 mirror` does not run, repeat that command",
+                units::bytes(state.volume_totals(volume.id)?.bytes)
+            );
+            found.push(Finding::new(
+                FindingKind::RecoveryUnfinished,
+                name,
+                StatusVerdict::Warning,
+                text,
+            ));
+        }
+    }
+    Ok(found)
+}
 
 pub(super) fn find(
     inputs: &StatusInputs<'_>,

@@ -133,6 +133,7 @@ pub(super) fn commit<K: Kv>(
     state.forget_tail_before(id, epoch)?;
     if let Some(head) = head {
         check_head(state, &volume, head)?;
+        super::recovering::end(state, id)?;
         retention::volume_changed(state, id, now_ms)?;
         state.put_volume(&Volume {
             head: *head,
@@ -239,7 +240,10 @@ pub(super) fn release<K: Kv>(
         if !state.is_present(&record)? {
             continue;
         }
-        if record.stream == Stream::Meta && record.datafile >= volume.head.recover_from {
+        if record.stream == Stream::Meta
+            && record.datafile >= volume.head.recover_from
+            && !state.is_recovering(id)?
+        {
             return invalid(format!(
                 "meta datafile {datafile} is needed to recover the head"
             ));

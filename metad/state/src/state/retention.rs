@@ -436,8 +436,13 @@ impl<K: Kv> State<K> {
 
     /// The retention of a volume, and what it holds.
     pub fn retention(&self, id: VolumeId) -> Result<Retention, KvError> {
+        // The row must not have this epoch: the datafiles from a mirror are older, and are not abandoned.
+        let recovery_epoch = self.recovery_epoch(id)?;
         let Some(row) = self.retention_row(id)? else {
-            return Ok(Retention::default());
+            return Ok(Retention {
+                rollback_epoch: recovery_epoch,
+                ..Retention::default()
+            });
         };
         let time_of =
             |number| Ok::<_, KvError>(self.retained_state(id, number)?.map(|state| state.time_ms));
@@ -465,7 +470,7 @@ impl<K: Kv> State<K> {
             held_bytes: row.held_bytes,
             first_freed_ms,
             all_freed_ms,
-            rollback_epoch: row.rollback_epoch,
+            rollback_epoch: row.rollback_epoch.max(recovery_epoch),
             rolling_back: row.rollback.is_some(),
         })
     }

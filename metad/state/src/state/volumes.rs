@@ -235,6 +235,7 @@ pub(super) fn reap<K: Kv>(
         state.delete(super::stranded::key(id));
         state.delete(super::mirrors::key(id));
         state.delete(super::unrecorded::key(id));
+        state.delete(super::recovering::key(id));
         state.delete(super::lease_holders::key(id));
         state.delete(super::key_proofs::key(id));
         state.delete(super::storage_limits::key(id));
@@ -264,6 +265,7 @@ pub(super) fn acquire<K: Kv>(
         return Err(MetadError::Invalid("lease holder is too long".into()).into());
     }
     let mut volume = state.existing_volume(id)?;
+    super::recovering::check_writer(state, &volume, client)?;
     if let Some(lease) = &volume.lease
         && lease.client != client
         && lease.expires_ms > now_ms

@@ -477,6 +477,22 @@ pub enum Mutation {
         /// The number of these datafiles.
         datafiles: u64,
     },
+    /// Admin: create a volume that is recovered from a mirror, or continue its recovery. Only `client` gets the lease,
+    /// until it has committed a head.
+    RecoverVolume {
+        /// The id that the volume had.
+        id: VolumeId,
+        /// Name of the volume, which no other volume may have. It is ignored if the recovery has begun.
+        name: VolumeName,
+        /// Policy of the volume. It is ignored if the recovery has begun.
+        policy: Policy,
+        /// Random name of the volume key.
+        key_id: KeyId,
+        /// The highest epoch of the datafiles in the mirror.
+        epoch: Epoch,
+        /// The client that stores the datafiles.
+        client: ClientId,
+    },
 }
 
 /// Result of a [`Mutation`] that was applied.

@@ -103,6 +103,9 @@ impl Target {
                 id: VolumeId::from_bytes(self.id()), name: name(), policy: weakest, key_id,
                 settings: VolumeSettings::default(),
             };
+            Mutation::RecoverVolume { .. } => Refused, Mutation::RecoverVolume {
+                id: volume, name: name(), policy: weakest, key_id, epoch, client: ClientId::from_bytes(self.id()),
+            };
             Mutation::AlterVolume { .. } => Hits, Mutation::AlterVolume {
                 volume, settings: VolumeSettings { quota_bytes: 1, ..VolumeSettings::default() },
             };

@@ -518,4 +518,12 @@ findings! {
         advice: "Keep the main home running until this finding ends. If that takes long, check the link and the log of \
             that node.",
     }
+    RecoveryUnfinished {
+        name: "RECOVERY_UNFINISHED",
+        section: Data,
+        meaning: "A volume is being recovered from a mirror. Until that ends, it shows no files and cannot be written, \
+            and the mirror is its only whole copy.",
+        advice: "Let `qsfs recover mirror` end, or repeat that command if it was interrupted. Meanwhile, \
+            `qsfs mount --from` reads the files from the mirror.",
+    }
 }
