@@ -254,6 +254,13 @@ impl Fetcher {
         *self.key.lock() = key;
     }
 
+    /// Returns the key for the present state. A takeover may have set the volume back while the session runs.
+    fn key(&self) -> VolumeKey {
+        self.key
+            .lock()
+            .after_setback(qsfs_zstor::id::Epoch(self.cluster.began_anew()))
+    }
+
     /// Replaces the cache of chunks with the smaller cache of a shared mount.
     pub(crate) fn set_shared(&self) {
         *self.chunks.lock() = ByteCache::new(SHARED_CHUNK_CACHE_BYTES);
@@ -528,7 +535,7 @@ impl Fetcher {
         let (object, bytes) = self
             .read_object(object, range.clone(), class, transfer)
             .await?;
-        let key = self.key.lock().clone();
+        let key = self.key();
         let open = |parts: Vec<Bytes>| {
             let opened = object.open_header(&key, &parts.concat());
             std::future::ready(opened.map_err(FetchError::Header))

@@ -5,6 +5,7 @@ pub use crate::compaction::limit::CompactionLimit;
 pub use crate::control::watch::{WatchedChange, WatchedPath, WatchedPaths};
 pub use crate::fetch::salvage::has_contents_of;
 pub use crate::link_probe::{Direction, PINGS_DEADLINE, rate, round_trip, transfer_time};
+pub use crate::push::import::VolumeImport;
 pub use crate::push::lost_shards::{LostShards, StoreAgainError};
 pub use crate::push::reproduce::ReproducedStripe;
 pub use crate::session::accept_loss::{AcceptLossError, AcceptedLoss, LossConsent, gone_backends};

@@ -13,7 +13,8 @@ use qsfs_proto::ErrorKind;
 use qsfs_proto::api::{Role, Secret, Volume};
 use qsfs_proto::context::Context;
 use qsfs_proto::identity::{Identity, IdentityError, IdentityPem, PeerIdentity, write_private};
-use qsfs_zstor::id::{ClusterId, KeyId, VolumeId, VolumeName};
+use qsfs_zstor::id::{ClusterId, Epoch, KeyId, VolumeId, VolumeName};
+use qsfs_zstor::internal::RetiredKeys;
 use qsfs_zstor::key::VolumeKey;
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -147,6 +148,10 @@ impl RecoveryKit {
                 ROTATED_KIT_VERSION
             },
             former_keys,
+            retired_keys: match self.key.retired() {
+                RetiredKeys { count: 0, .. } => String::new(),
+                RetiredKeys { count, epoch } => format!("{count}-{epoch}"),
+            },
             volume: self.volume.to_string(),
             volume_id: self.volume_id.to_string(),
             key_id: self.key_id.to_string(),
@@ -231,6 +236,10 @@ impl RecoveryKit {
         let key = secrets
             .and_then(|secrets| secrets.into_iter().reduce(|key, next| key.rotated(&next)))
             .ok_or_else(|| malformed("the key is not 64 hexadecimal digits".to_owned()))?;
+        let retired = parse_retired(&fields.retired_keys);
+        let key = key.with_retired(
+            retired.ok_or_else(|| malformed("its retired keys are invalid".to_owned()))?,
+        );
         let id = |error: qsfs_zstor::id::IdError| malformed(error.to_string());
         let pem = IdentityPem {
             certificate: std::mem::take(&mut fields.identity.certificate),
@@ -298,6 +307,17 @@ impl RecoveryKit {
     pub fn context(&self) -> Context {
         Context::new(self.endpoints.clone(), self.identity.clone(), None)
     }
+}
+
+fn parse_retired(text: &str) -> Option<RetiredKeys> {
+    if text.is_empty() {
+        return Some(RetiredKeys::default());
+    }
+    let (count, epoch) = text.split_once('-')?;
+    Some(RetiredKeys {
+        count: count.parse().ok()?,
+        epoch: Epoch(epoch.parse().ok()?),
+    })
 }
 
 fn hex(key: &[u8; 32]) -> Zeroizing<String> {

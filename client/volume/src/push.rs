@@ -15,6 +15,7 @@
 pub mod checkpoint;
 pub mod committed_data;
 pub mod encode;
+pub(crate) mod import;
 mod interrupted;
 pub mod lifecycle;
 pub(crate) mod lost_shards;

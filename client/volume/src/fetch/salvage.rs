@@ -116,7 +116,7 @@ impl<'a> RemainsReader<'a> {
     async fn open_header(&mut self) -> Result<(), FetchError> {
         self.fetch(0..self.object.stripe().object_header_bytes() as u64)
             .await;
-        let key = self.fetcher.key.lock().clone();
+        let key = self.fetcher.key();
         if let Some(header) = self.remains.authentic_header(&key) {
             self.object = self.object.open_header(&key, &header)?;
         }
@@ -204,7 +204,7 @@ impl Fetcher {
         };
         let end = used.iter().last().map_or(0, |(_, range)| range.end);
         let mut plain = vec![0; indices(&(0..end)).len()];
-        let key = self.key.lock().clone();
+        let key = self.key();
         let is_same = |header: &ObjectHeader| {
             has_contents_of(header, self.volume, id)
                 || (reader.as_ref())

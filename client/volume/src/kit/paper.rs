@@ -21,6 +21,8 @@ use zeroize::Zeroizing;
 
 /// Version of the paper kit with numbered lines.
 const NUMBERED_KIT_VERSION: u32 = 4;
+/// Version of such a kit that has retired keys.
+const RETIRED_KIT_VERSION: u32 = 5;
 const CHECK_DIGITS: usize = 4;
 /// Hexadecimal digits in a line, and in one group of a line.
 const LINE_DIGITS: usize = 32;
@@ -37,6 +39,7 @@ enum Label {
     Volume,
     KeyId,
     Key,
+    Retired,
     Cluster,
     Node,
     Checksum,
@@ -44,12 +47,13 @@ enum Label {
 
 impl Label {
     /// `KeyId` precedes `Key`, with whose word it begins.
-    const ALL: [Self; 8] = [
+    const ALL: [Self; 9] = [
         Self::Version,
         Self::Name,
         Self::Volume,
         Self::KeyId,
         Self::Key,
+        Self::Retired,
         Self::Cluster,
         Self::Node,
         Self::Checksum,
@@ -62,6 +66,7 @@ impl Label {
             Self::Volume => "volume",
             Self::KeyId => "keyid",
             Self::Key => "key",
+            Self::Retired => "retired",
             Self::Cluster => "cluster",
             Self::Node => "node",
             Self::Checksum => "checksum",
@@ -69,7 +74,7 @@ impl Label {
     }
 
     const fn is_hexadecimal(self) -> bool {
-        !matches!(self, Self::Name | Self::Node)
+        !matches!(self, Self::Name | Self::Retired | Self::Node)
     }
 }
 
@@ -148,7 +153,10 @@ fn checksum_of<'a>(lines: impl IntoIterator<Item = &'a PaperLine>) -> String {
 
 /// Returns the page to print.
 pub(super) fn write(fields: &Fields) -> Zeroizing<String> {
-    let version = NUMBERED_KIT_VERSION.to_string();
+    let retired = Some(fields.retired_keys.as_str()).filter(|retired| !retired.is_empty());
+    let version = retired
+        .map_or(NUMBERED_KIT_VERSION, |_| RETIRED_KIT_VERSION)
+        .to_string();
     let keys = Zeroizing::new([fields.former_keys.as_str(), &fields.key.0].concat());
     let mut values = vec![
         (Label::Version, version.as_str()),
@@ -158,6 +166,7 @@ pub(super) fn write(fields: &Fields) -> Zeroizing<String> {
     ];
     let starts = (0..keys.len()).step_by(LINE_DIGITS);
     values.extend(starts.map(|at| (Label::Key, &keys[at..at + LINE_DIGITS])));
+    values.extend(retired.map(|retired| (Label::Retired, retired)));
     values.push((Label::Cluster, &fields.cluster));
     values.extend(fields.endpoints.iter().map(|node| (Label::Node, &node[..])));
     let line = |number, label, value: &str| PaperLine {
@@ -298,7 +307,7 @@ impl TypedLines {
     fn into_fields(self) -> Result<Fields, TextError> {
         let joined = |label| self.values(label).collect::<String>();
         if let Ok(version) = joined(Label::Version).parse()
-            && version != NUMBERED_KIT_VERSION
+            && ![NUMBERED_KIT_VERSION, RETIRED_KIT_VERSION].contains(&version)
         {
             return Err(TextError::UnknownVersion(version));
         }
@@ -314,6 +323,7 @@ impl TypedLines {
             key_id: joined(Label::KeyId),
             key: Secret(key.to_owned()),
             former_keys: former_keys.to_owned(),
+            retired_keys: joined(Label::Retired),
             cluster: joined(Label::Cluster),
             endpoints: self.values(Label::Node).map(str::to_owned).collect(),
             identity: IdentityPem {

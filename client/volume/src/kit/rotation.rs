@@ -22,6 +22,19 @@ impl RecoveryKit {
         }
     }
 
+    /// Returns this kit with the retirement of `other`, if that is a later one of the same keys.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_retired_of(self, other: &Self) -> Self {
+        match self.has_key_of(other) && other.key.retired() > self.key.retired() {
+            true => Self {
+                key: self.key.with_retired(other.key.retired()),
+                ..self
+            },
+            false => self,
+        }
+    }
+
     /// Whether this kit has the key of `other`, or a later rotation of that key.
     pub fn has_key_of(&self, other: &Self) -> bool {
         self.volume_id == other.volume_id && self.key.includes(self.key_id, other.key_id)
@@ -52,10 +65,10 @@ impl RecoveryKit {
     /// Replaces a saved copy with this kit, but only if this kit has all keys of the copy, so that no key is lost. A
     /// copy that is missing or unreadable is left as it is.
     pub fn update_copy(&self, copy: &Path) -> Result<(), KitError> {
-        if Self::load(copy).is_ok_and(|old| self.has_key_of(&old)) {
-            self.save(copy)?;
+        match Self::load(copy) {
+            Ok(old) if self.has_key_of(&old) => self.clone().with_retired_of(&old).save(copy),
+            _ => Ok(()),
         }
-        Ok(())
     }
 
     /// Loads the kit with the newest key from these files. The first readable kit is chosen, unless a later file has a
@@ -66,12 +79,13 @@ impl RecoveryKit {
         for path in paths.iter().filter(|path| path.exists()) {
             match Self::load(path) {
                 Ok(kit) => {
-                    if newest
-                        .as_ref()
-                        .is_none_or(|old| kit.key_id != old.key_id && kit.has_key_of(old))
-                    {
-                        newest = Some(kit);
-                    }
+                    newest = Some(match newest {
+                        Some(old) if kit.key_id != old.key_id && kit.has_key_of(&old) => {
+                            kit.with_retired_of(&old)
+                        }
+                        Some(old) => old.with_retired_of(&kit),
+                        None => kit,
+                    });
                 }
                 Err(error) => first_error = first_error.or(Some(error)),
             }
@@ -89,6 +103,8 @@ mod tests {
 
     use super::*;
     use crate::kit::tests::kit;
+    use qsfs_zstor::id::Epoch;
+    use qsfs_zstor::internal::RetiredKeys;
     use qsfs_zstor::policy::Policy;
 
     #[test]
@@ -102,6 +118,30 @@ mod tests {
             kit.update_copy(&copy).unwrap();
             assert_eq!(RecoveryKit::load(&copy).unwrap().key_id, second.key_id);
         }
+    }
+
+    #[test]
+    fn a_retirement_is_in_every_form_of_a_kit_and_no_copy_loses_it() {
+        let before = kit().rotated();
+        let retired = RetiredKeys {
+            count: 1,
+            epoch: Epoch(1_799_000_000),
+        };
+        let after = RecoveryKit {
+            key: before.key.with_retired(retired),
+            ..before.clone()
+        };
+        for text in [after.to_file_text(), after.to_text(), after.to_paper()] {
+            let read = RecoveryKit::parse(&text.replace('\n', "\r\n"), Path::new("kit")).unwrap();
+            assert_eq!(read.key.retired(), retired);
+        }
+        let dir = tempfile::tempdir().unwrap();
+        let [old, new] = ["old", "new"].map(|name| dir.path().join(name));
+        before.save(&old).unwrap();
+        after.save(&new).unwrap();
+        before.update_copy(&new).unwrap();
+        let loaded = RecoveryKit::load_newest(&[&old, &new]).unwrap();
+        assert_eq!(loaded.unwrap().key.retired(), retired);
     }
 
     #[test]

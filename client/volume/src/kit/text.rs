@@ -55,6 +55,9 @@ pub(super) struct Fields {
     /// The keys before rotations, the oldest first, without separators.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub(super) former_keys: String,
+    /// How many of these are retired, and since which epoch, as `COUNT-EPOCH`. Earlier versions ignore this field.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub(super) retired_keys: String,
     pub(super) cluster: String,
     pub(super) endpoints: Vec<String>,
     #[serde(skip_serializing_if = "is_absent")]
@@ -185,6 +188,7 @@ impl Fields {
             key_id: digits("key_id"),
             key: Secret(digits("key")),
             former_keys: digits("former_keys"),
+            retired_keys: one("retired_keys"),
             cluster: digits("cluster"),
             endpoints,
             identity: IdentityPem {
@@ -304,6 +308,9 @@ impl Fields {
         }
         if self.former_keys != right.former_keys {
             names.push("former_keys");
+        }
+        if self.retired_keys != right.retired_keys {
+            names.push("retired_keys");
         }
         if self.version != right.version {
             names.push("version");

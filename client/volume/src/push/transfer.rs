@@ -6,7 +6,7 @@
 use super::encode::{EncodeError, encode_paced};
 use super::interrupted::InterruptedUploads;
 use super::unfinished;
-use super::upload::{Conditions, Upload};
+use super::upload::{Conditions, Upload, UploadRoute};
 use crate::backends::Backends;
 use crate::cluster::Cluster;
 use crate::lease::HeldEpoch;
@@ -153,7 +153,7 @@ pub(super) async fn transfer_or_continue(
     };
     encoded();
     loop {
-        let stored = upload.run(context, file).await;
+        let stored = upload.run(UploadRoute::of(context, file)).await;
         if !upload.has_stored_pieces() {
             // Clear the note of tried placements, because no shard needs deleting. Otherwise every attempt during an
             // outage would leave tombstones.

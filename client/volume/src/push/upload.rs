@@ -12,6 +12,8 @@ use super::transfer::{
     PLACEMENTS_MAX, ROW_BYTES_MAX, StoredStripe, TransferContext, TransferError,
 };
 use super::unfinished;
+use crate::backends::Backends;
+use crate::cluster::Cluster;
 use crate::store::catalog::LocalFile;
 use crate::store::copies::pause_after;
 use futures::stream::{self, StreamExt};
@@ -27,7 +29,7 @@ use qsfs_zstor::policy::{Geometry, Policy};
 use qsfs_zstor::record::EncodingRecord;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant, SystemTime};
 use tokio::sync::{OwnedMutexGuard, OwnedSemaphorePermit, Semaphore};
 use tracing::{Instrument, Span};
@@ -55,12 +57,48 @@ pub(super) struct Conditions {
 }
 
 impl Conditions {
+    /// Returns the conditions for an object that is encrypted already.
+    pub(super) const fn without_key(policy: Policy, epoch: Epoch) -> Self {
+        Self {
+            policy,
+            epoch,
+            key_generations: 0,
+        }
+    }
+
     pub(super) fn of(context: &TransferContext) -> Self {
         Self {
             policy: context.policy(),
             epoch: context.epoch.get(),
             key_generations: context.key.lock().generations().count(),
         }
+    }
+}
+
+/// Where the pieces of an upload go.
+#[derive(Clone, Copy)]
+pub(super) struct UploadRoute<'a> {
+    pub(super) cluster: &'a dyn Cluster,
+    pub(super) backends: &'a Backends,
+    /// See [`TransferContext::stored_bytes`].
+    pub(super) stored_bytes: &'a AtomicU64,
+    /// The mount that pushes, and its datafile. A recovery from a mirror has neither.
+    pub(super) local: Option<(&'a TransferContext, &'a LocalFile)>,
+}
+
+impl<'a> UploadRoute<'a> {
+    pub(super) fn of(context: &'a TransferContext, file: &'a LocalFile) -> Self {
+        Self {
+            cluster: context.cluster.as_ref(),
+            backends: &context.backends,
+            stored_bytes: &context.stored_bytes,
+            local: Some((context, file)),
+        }
+    }
+
+    fn may_pause(self) -> bool {
+        self.local
+            .is_some_and(|(context, file)| context.may_pause(file))
     }
 }
 
@@ -145,16 +183,11 @@ impl Upload {
     }
 
     /// Stores the pieces that are still missing.
-    pub(super) async fn run(
-        &self,
-        context: &TransferContext,
-        file: &LocalFile,
-    ) -> Result<StoredStripe, TransferError> {
+    pub(super) async fn run(&self, route: UploadRoute<'_>) -> Result<StoredStripe, TransferError> {
         self.progress.lock().silent.clear();
         let attempt = Attempt {
             upload: self,
-            context,
-            file,
+            route,
             turn: tokio::sync::Mutex::default(),
         };
         attempt.run().await
@@ -203,8 +236,7 @@ impl Upload {
 /// One attempt to store the missing pieces of an upload.
 struct Attempt<'a> {
     upload: &'a Upload,
-    context: &'a TransferContext,
-    file: &'a LocalFile,
+    route: UploadRoute<'a>,
     /// The lock with which `paced` runs the steps of a push one at a time, unless the push is urgent.
     turn: tokio::sync::Mutex<()>,
 }
@@ -222,7 +254,7 @@ struct Pass {
 
 impl Attempt<'_> {
     async fn run(&self) -> Result<StoredStripe, TransferError> {
-        let backends = &self.context.backends;
+        let backends = self.route.backends;
         let mut kept = self
             .upload
             .begun_shards(|backend| backends.living_site(backend).is_some());
@@ -270,9 +302,9 @@ impl Attempt<'_> {
 
     /// Backends refuse a volume at its storage limit as if they were full, so the error names that limit.
     fn failure(&self, mut reason: String) -> TransferError {
-        let shards = self.context.policy().geometry.total() as u64;
+        let shards = self.upload.conditions.policy.geometry.total() as u64;
         if self
-            .context
+            .route
             .backends
             .is_limited_below(self.upload.stripe.layout().shard_bytes() * shards)
         {
@@ -295,7 +327,9 @@ impl Attempt<'_> {
             }
             tried.clone()
         };
-        unfinished::note(&self.context.store, self.file.name.id, &tried).await;
+        if let Some((context, file)) = self.route.local {
+            unfinished::note(&context.store, file.name.id, &tried).await;
+        }
         Ok(())
     }
 
@@ -332,15 +366,19 @@ impl Attempt<'_> {
         kept: &[Option<BackendId>],
         unfit: &BTreeSet<BackendId>,
     ) -> Result<Placement, TransferError> {
-        let context = self.context;
+        let route = self.route;
         let shard_bytes = self.upload.stripe.layout().stored_shard_bytes();
-        let mut without = context.backends.unfit();
+        let mut without = route.backends.unfit();
         let policy = &self.upload.conditions.policy;
         let geometry = self.upload.geometry();
         let mut refusal = None;
         let is_narrowed = geometry != policy.geometry && !self.upload.has_names_geometry();
         if !is_narrowed && kept.iter().all(Option::is_none) {
-            let answer = match context.cluster.placement(context.volume, shard_bytes).await {
+            let answer = match route
+                .cluster
+                .placement(self.upload.stripe.ids().volume, shard_bytes)
+                .await
+            {
                 Err(error @ MetadError::PolicyUnmet(_)) => {
                     refusal = Some(error);
                     None
@@ -358,7 +396,7 @@ impl Attempt<'_> {
                 let mut backends = answer.backends;
                 if backends.len() < geometry.total() {
                     // metad has placed the copies that the policy needs. A journal has as many again.
-                    let candidates = context.backends.candidates(&(&without | unfit));
+                    let candidates = route.backends.candidates(&(&without | unfit));
                     backends = place_names(policy, shard_bytes, &candidates, &backends)
                         .unwrap_or_else(|| backends.repeat(2));
                 }
@@ -371,9 +409,9 @@ impl Attempt<'_> {
                 });
             }
         }
-        context.backends.refresh(Duration::from_secs(1)).await?;
+        route.backends.refresh(Duration::from_secs(1)).await?;
         if (policy.geometry.data(), geometry.total()) == (1, 2)
-            && let Some(last) = context.backends.only_one_left()
+            && let Some(last) = route.backends.only_one_left()
             && !unfit.contains(&last)
         {
             return Ok(Placement {
@@ -393,7 +431,7 @@ impl Attempt<'_> {
         };
         without.extend(unfit);
         let choose_without = |without: &BTreeSet<BackendId>| {
-            let candidates = context.backends.candidates(without);
+            let candidates = route.backends.candidates(without);
             choose(policy, geometry, shard_bytes, &candidates, kept)
         };
         choose_without(&without)
@@ -427,11 +465,11 @@ impl Attempt<'_> {
     /// Large datafiles are sent one after the other. Otherwise their pieces would alternate on the disks, and a reader
     /// of one would pass over the other. An upload that makes no progress is not waited for.
     async fn wait_for_turn_to_send(&self) -> Option<OwnedMutexGuard<()>> {
-        if self.upload.encoder.rows() < LARGE_ROWS || self.context.may_pause(self.file) {
+        if self.upload.encoder.rows() < LARGE_ROWS || self.route.may_pause() {
             return None;
         }
-        let mut turn = std::pin::pin!(Arc::clone(&self.context.backends.sending).lock_owned());
-        let stored_bytes = || self.context.stored_bytes.load(Ordering::Relaxed);
+        let mut turn = std::pin::pin!(Arc::clone(&self.route.backends.sending).lock_owned());
+        let stored_bytes = || self.route.stored_bytes.load(Ordering::Relaxed);
         loop {
             let before = stored_bytes();
             match tokio::time::timeout(STALLED_AFTER, &mut turn).await {
@@ -444,7 +482,7 @@ impl Attempt<'_> {
     /// Runs one step. If the push is not urgent, steps run one at a time, with a pause after each.
     async fn paced<T>(&self, step: impl Future<Output = T>) -> T {
         let turn = self.turn.lock().await;
-        if !self.context.may_pause(self.file) {
+        if !self.route.may_pause() {
             drop(turn);
             return step.await;
         }
@@ -541,9 +579,7 @@ impl Attempt<'_> {
         let before = plain_bytes(stored.len());
         stored.entry((shard, row)).or_default().push(backend);
         let added = plain_bytes(stored.len()) - before;
-        self.context
-            .stored_bytes
-            .fetch_add(added, Ordering::Relaxed);
+        self.route.stored_bytes.fetch_add(added, Ordering::Relaxed);
     }
 
     async fn store_piece(
@@ -553,14 +589,14 @@ impl Attempt<'_> {
         memory: Arc<OwnedSemaphorePermit>,
         is_last_try: bool,
     ) -> Result<(), ClientError> {
-        let backends = &self.context.backends;
+        let backends = self.route.backends;
         let unknown = || ClientError::Unreachable {
             endpoint: format!("backend {backend}"),
             reason: "metad does not list it".to_owned(),
         };
         let client = backends.client(backend).await.ok_or_else(unknown)?;
         let (key, bytes) = (piece.header.key().to_bytes(), piece.value.len());
-        let class = if self.context.may_pause(self.file) {
+        let class = if self.route.may_pause() {
             Class::Background
         } else {
             Class::Push

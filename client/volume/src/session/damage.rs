@@ -64,9 +64,12 @@ pub(super) struct UnrecordedReporter {
 }
 
 impl UnrecordedReporter {
-    /// Spares a cluster that was never restored the report that nothing is missing.
-    pub(super) const fn routine() -> Self {
-        Self { sent: Some((0, 0)) }
+    /// Spares a volume that was never restored or recovered the report that nothing is missing. Both raise its epoch
+    /// to the time in seconds.
+    pub(super) fn routine(context: &TransferContext) -> Self {
+        Self {
+            sent: (context.epoch.get().0 < 1 << 30).then_some((0, 0)),
+        }
     }
 
     pub(super) async fn report(

@@ -35,11 +35,11 @@ struct Healing {
 /// Runs until the future is dropped.
 pub(super) async fn run(context: TransferContext, mount: Arc<Mount>) {
     let mut healing = Healing {
+        unrecorded: UnrecordedReporter::routine(&context),
         context,
         mount,
         retries: BTreeMap::new(),
         rescue: RoutineRescue::default(),
-        unrecorded: UnrecordedReporter::routine(),
     };
     let mut seen_index = None;
     let mut last_round_at = None;

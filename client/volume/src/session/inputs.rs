@@ -70,10 +70,19 @@ impl MountInputs {
         );
         listed.map_err(MountError::metad("list the backends"))?;
         let rollback_epoch = rollback_epoch?;
+        parts.key = parts
+            .key
+            .after_setback(rollback_epoch.max(Epoch(began_anew)));
         let is_abandoned = note_rollback(parts, lease, &mut view, rollback_epoch)?;
         let generation = IdGeneration::new(&volume, began_anew);
         block_in_place(|| generation.save(parts.media.as_ref(), &parts.dir));
-        take_back_unknown(parts, &volume, &records, began_anew, standby)?;
+        take_back_unknown(
+            parts,
+            &volume,
+            &records,
+            (began_anew, rollback_epoch),
+            standby,
+        )?;
         if is_abandoned {
             take_back_set_aside(parts, &records, standby).await?;
         }
@@ -340,17 +349,21 @@ fn wrote_after_backup(parts: &SessionParts, volume: &Volume, records: &[Encoding
     !saved.is_empty()
 }
 
-/// After metad was restored from a backup, marks the datafiles that metad has no record of as not pushed. This must
-/// come before recovery, which pushes them again or keeps them aside. Datafiles that a follower has only fetched stay
-/// as they are, and recovery drops them.
+/// After metad was restored from a backup, or the volume from a mirror, marks the datafiles that metad has no record
+/// of as not pushed. This must come before recovery, which pushes them again or keeps them aside. Datafiles that a
+/// follower has only fetched stay as they are, and recovery drops them.
 fn take_back_unknown(
     parts: &mut SessionParts,
     volume: &Volume,
     records: &[EncodingRecord],
-    began_anew: u64,
+    (began_anew, rollback): (u64, Epoch),
     standby: bool,
 ) -> Result<(), MountError> {
-    if began_anew <= parts.client_file.began_anew() {
+    // A recovery from a mirror creates the volume again, with a rollback whose epoch is the time in seconds.
+    let known = parts.client_file.epoch();
+    let created = Epoch(volume.created_ms / 1_000);
+    let is_recreated = Epoch(0) < known && known < created && created <= rollback;
+    if began_anew <= parts.client_file.began_anew() && !is_recreated {
         return Ok(());
     }
     let datafiles = block_in_place(|| {

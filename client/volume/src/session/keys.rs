@@ -19,6 +19,7 @@ use crate::store::layout::StateDir;
 use qsfs_proto::api::{MetadError, Mutation, Secret, Volume};
 use qsfs_proto::backoff::Backoff;
 use qsfs_zstor::id::{DatafileId, Epoch, Stream};
+use qsfs_zstor::internal::RetiredKeys;
 use qsfs_zstor::key::VolumeKey;
 use qsfs_zstor::record::EncodingRecord;
 use std::collections::BTreeSet;
@@ -160,20 +161,43 @@ impl Session {
                 "the kit does not contain the key that this mount uses",
             ));
         }
+        let kit = kit.with_retired_of(&present);
         kit.save(&dir.kit())?;
         if let Some(lease) = &self.lease() {
             announce(self.context.cluster.as_ref(), lease, dir, &kit.key).await?;
         }
-        self.fetcher.set_key(kit.key.clone());
-        *self.context.key.lock() = kit.key;
+        self.set_key(&kit.key);
         if self.lease().is_some() {
             send_label_secret(&self.context, &self.tasks);
         }
         Ok(())
     }
 
+    /// Makes the session read and write with this key.
+    pub(super) fn set_key(&self, key: &VolumeKey) {
+        let key = key.after_setback(self.rollbacks.last_break());
+        self.fetcher.set_key(key.clone());
+        *self.context.key.lock() = key;
+    }
+
+    /// Retires the oldest keys in the state directory and in this session.
+    async fn retire_keys(&self, count: usize) -> Result<(), MountError> {
+        let _one_at_a_time = self.rotating.lock().await;
+        let retired = RetiredKeys {
+            count,
+            epoch: self.context.epoch.get(),
+        };
+        let path = self.local().dir().kit();
+        let mut kit = RecoveryKit::load(&path)?;
+        kit.key = kit.key.with_retired(retired);
+        kit.save(&path)?;
+        let key = self.context.key.lock().with_retired(retired);
+        self.set_key(&key);
+        Ok(())
+    }
+
     /// Rewrites all datafiles that are encrypted with a former key, and waits until the old datafiles are released.
-    /// Returns their total size.
+    /// The former keys are then retired in the kit of the state directory. Returns the size of these datafiles.
     pub async fn reencrypt(
         &self,
         progress: &(dyn Fn(Progress) + Send + Sync),
@@ -183,6 +207,7 @@ impl Session {
             let limit = WaitLimit::NoProgressFor(STALL_MAX);
             self.sync_within(limit, true, &|_| {}).await.map_err(failed)
         };
+        let former_keys = self.context.key.lock().generations().count() - 1;
         // Finish the running pushes first, because a push that began before the rotation still uses the former key.
         push().await?;
         let mut left = self.with_former_keys().await?;
@@ -244,6 +269,9 @@ impl Session {
                 left.len(),
                 self.volume.name
             )));
+        }
+        if former_keys > 0 {
+            self.retire_keys(former_keys).await?;
         }
         Ok(total_bytes)
     }

@@ -103,6 +103,10 @@ impl Session {
         self.compare(view).await?;
         let cluster = self.context.cluster.as_ref();
         let key = self.context.key.lock().clone();
+        // Only the cluster knows whether the volume has gone back to data with a retired key.
+        if key.retired().count > 0 && !self.rollbacks.is_abandoned_now().await? {
+            self.set_key(&key);
+        }
         let lease = match self.terms.read_only {
             true => None,
             false => lease::if_free(

@@ -135,6 +135,7 @@ async fn begin_retained(
     let cluster = retained::cluster_at(&setup.metad, &options.volume, number).await?;
     let mut parts = setup.look_up(cluster).await?;
     parts.read_only = true;
+    parts.key = parts.key.for_earlier_states();
     // The directory may have shown another state. With this epoch, recovery trusts none of its journals.
     parts.client_file.set_epoch(Epoch(0));
     let session = SessionPlan::new(parts, TailOptions::default())
@@ -200,11 +201,15 @@ impl<'a> LocalSetup<'a> {
         }
         let identity = LiveIdentity::from(context.identity());
         if context.cluster() != kit.cluster {
-            return Err(MountError::Foreign {
+            return Err(MountError::StateFile {
+                step: "mount with the kit",
                 path: options.kit.clone().unwrap_or_else(|| dir.kit()),
-                what: "cluster",
-                found: kit.cluster.to_string(),
-                wanted: context.cluster().to_string(),
+                reason: format!(
+                    "it belongs to cluster {}, and the cluster file to {}. If the volume was recovered into that \
+                     cluster, write a new kit with `qsfs key export-kit`",
+                    kit.cluster,
+                    context.cluster()
+                ),
             });
         }
         let known = ClientFile::load(dir)?;
@@ -422,13 +427,19 @@ async fn belongs_to_deleted_volume(
 /// Returns the kit with the newest key and certificate. An earlier mount may have replaced them in the state
 /// directory's copy of the kit.
 fn newest_kit(kit: RecoveryKit, dir: &StateDir) -> RecoveryKit {
-    match RecoveryKit::load(&dir.kit()) {
-        Ok(kept) if kept.key_id != kit.key_id && kept.has_key_of(&kit) => kept,
-        Ok(kept) if kept.identity.supersedes(&kit.identity) => RecoveryKit {
+    let Ok(kept) = RecoveryKit::load(&dir.kit()) else {
+        return kit;
+    };
+    if kept.key_id != kit.key_id && kept.has_key_of(&kit) {
+        return kept.with_retired_of(&kit);
+    }
+    let kit = kit.with_retired_of(&kept);
+    match kept.identity.supersedes(&kit.identity) {
+        true => RecoveryKit {
             identity: kept.identity,
             ..kit
         },
-        _ => kit,
+        false => kit,
     }
 }
 
