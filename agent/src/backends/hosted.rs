@@ -5,6 +5,7 @@
 //! DIR/qsfs-backend.toml     cluster, location, node, namespace
 //! DIR/qsfs-rejoin.toml      the key of the disk, and the delay of deletions
 //! DIR/README.txt            what this is, for a stranger
+//! DIR/qsfs-format.md        how a program can read it
 //! DIR/pieces/               files of the storage engine
 //! DIR/tails/                copies of the tails of volumes, unless they are on an SSD
 //! DIR/qsfs-label            the label of the cluster, encrypted
@@ -151,6 +152,7 @@ pub fn is_vacant(dir: &Path) -> io::Result<bool> {
         let name = entry.file_name();
         name == LOST_AND_FOUND
             || name == UNFINISHED_MARKER_FILE
+            || name == notes::FORMAT_FILE
             || notes::is_own_readme(&entry.path())
     };
     Ok(entries.all(|entry| entry.is_ok_and(is_negligible)))

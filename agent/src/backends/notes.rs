@@ -1,8 +1,8 @@
-//! What a hosted backend keeps for the day when its agent is gone: `README.txt` for a stranger who finds the disk, and
-//! `qsfs-rejoin.toml` for the agent that takes the disk back.
+//! What a hosted backend keeps for the day when its agent is gone: `README.txt` and `qsfs-format.md` for a stranger who
+//! finds the disk, and `qsfs-rejoin.toml` for the agent that takes the disk back.
 //!
 //! Invariants: the key on a disk is never replaced while it can be read, because copies of the disk and metad rely on
-//! it; a backend works without either file.
+//! it; a backend works without these files.
 
 use crate::backends::hosted::MARKER_FILE;
 use crate::config::{AgentConfig, HostedConfig};
@@ -18,6 +18,9 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
 const README_FILE: &str = "README.txt";
+pub(super) const FORMAT_FILE: &str = "qsfs-format.md";
+/// A disk carries no program that reads it, because whoever keeps the disk could make that program steal the kit.
+const FORMAT_PAGE: &str = include_str!("../../../docs/internals/format.md");
 const REJOIN_FILE: &str = "qsfs-rejoin.toml";
 /// The first line of the README. A file that begins differently was written by the owner of the disk, and stays.
 const README_TITLE: &str =
@@ -66,7 +69,7 @@ pub(crate) fn random_secret() -> Secret {
     ))
 }
 
-/// What both files of a backend should say.
+/// What the files of a backend should say.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct BackendNotes {
     readme: String,
@@ -114,6 +117,7 @@ Give one --disk for each disk of the machine:
     qsfs join TOKEN --location {location} --name {node} --disk DISK={size}
 
 The manual of QSFS has the details, in docs/guide/disks-and-kit.md and docs/guide/reinstall.md.
+If QSFS itself cannot be had any more, {FORMAT_FILE} tells a programmer how to read the disks.
 "
         );
         Self {
@@ -126,29 +130,32 @@ The manual of QSFS has the details, in docs/guide/disks-and-kit.md and docs/guid
     pub(crate) fn write(&self, dir: &Path) -> io::Result<Secret> {
         beside_marker(dir, |target| {
             let key = RejoinFile::update(target, self.delete_delay_s);
-            if let Err(error) = self.write_readme(&target.join(README_FILE)) {
+            let readme = write_text(&target.join(README_FILE), &self.readme, is_own_text);
+            let format = write_text(&target.join(FORMAT_FILE), FORMAT_PAGE, |_| true);
+            if let Err(error) = readme.and(format) {
                 let dir = dir.display();
-                tracing::warn!(%dir, %error, "cannot write {README_FILE}; the backend works without it");
+                tracing::warn!(%dir, %error, "cannot write {README_FILE} or {FORMAT_FILE}; the backend works without them");
             }
             key
         })
     }
+}
 
-    fn write_readme(&self, path: &Path) -> io::Result<()> {
-        match fs::read(path) {
-            Ok(old) if old == self.readme.as_bytes() || !is_own_text(&old) => return Ok(()),
-            Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
-            _ => {}
-        }
-        atomic_file::replace_with(&qsfs_disk::media::DiskMedia, path, |temporary| {
-            let mut file = File::create_new(temporary)?;
-            // The umask of the service would hide the text from the stranger for whom it is meant. Some filesystems
-            // have no modes.
-            drop(file.set_permissions(Permissions::from_mode(0o644)));
-            io::Write::write_all(&mut file, self.readme.as_bytes())?;
-            file.sync_all()
-        })
+/// Writes a text for people, unless the file has it already, or has a text that `may_replace` refuses.
+fn write_text(path: &Path, text: &str, may_replace: fn(&[u8]) -> bool) -> io::Result<()> {
+    match fs::read(path) {
+        Ok(old) if old == text.as_bytes() || !may_replace(&old) => return Ok(()),
+        Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
+        _ => {}
     }
+    atomic_file::replace_with(&qsfs_disk::media::DiskMedia, path, |temporary| {
+        let mut file = File::create_new(temporary)?;
+        // The umask of the service would hide the text from the stranger for whom it is meant. Some filesystems have
+        // no modes.
+        drop(file.set_permissions(Permissions::from_mode(0o644)));
+        io::Write::write_all(&mut file, text.as_bytes())?;
+        file.sync_all()
+    })
 }
 
 /// Lets `write` open files through one handle of the directory of a backend. Otherwise they could land on the bare

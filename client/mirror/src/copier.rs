@@ -19,7 +19,7 @@ mod spares;
 mod transfer;
 
 use crate::error::MirrorError;
-use crate::format::state::{MirrorState, StateFile};
+use crate::format::state::StateFile;
 use crate::format::{README_FILE, readme};
 use crate::mirror::Mirror;
 use crate::target::Creation;
@@ -93,6 +93,8 @@ pub struct RoundSummary {
     pub spare_bytes: u64,
     /// The datafiles that the newest state lacks, because the cluster has lost them.
     pub left_out: Vec<DatafileId>,
+    /// The number of further datafiles that it lacks, because a recovery has not found them.
+    pub unrecorded: u64,
     /// The number of expired states that stay, because later states lack datafiles.
     pub states_before_gaps: u64,
     /// The bytes that a check has downloaded; `None` if there was no check.
@@ -265,6 +267,7 @@ impl Copier {
         reporter.send_news().await;
         self.summary.state = self.holdings.catalog.newest();
         self.summary.left_out = self.left_out.keys().map(|object| object.id).collect();
+        self.summary.unrecorded = self.inventory.unrecorded;
         outcome.map(|()| std::mem::take(&mut self.summary))
     }
 
@@ -283,14 +286,14 @@ impl Copier {
         let is_recent = self
             .looked_at
             .is_some_and(|at| at.elapsed() < IDLE_LOOK_EVERY.min(self.keep() / 8));
-        let is_due =
-            !self.left_out.is_empty() || (self.is_check_due() && self.holdings.newest.is_some());
+        let is_due = !self.left_out.is_empty()
+            || self.inventory.unrecorded > 0
+            || (self.is_check_due() && self.holdings.newest.is_some());
         if !is_recent || is_due || self.mirror.target.is_plugged_in().await.is_some() {
             return Ok(false);
         }
         self.inventory.refresh(&self.source.metad).await?;
-        Ok(self.inventory.is_empty()
-            || self.holdings.newest == Some(MirrorState::of(&self.inventory.datafiles)))
+        Ok(self.inventory.is_empty() || self.holdings.newest == Some(self.inventory.state()))
     }
 
     async fn round(&mut self, slack: Duration) -> Result<(), MirrorError> {

@@ -1,6 +1,6 @@
 //! Why a mirror cannot be written or read.
 
-use crate::target::http::BucketFault;
+use crate::target::fault::{BucketFault, FaultCause};
 use qsfs_proto::ErrorKind;
 use qsfs_proto::api::MetadError;
 use qsfs_proto::units::counted;
@@ -159,11 +159,27 @@ impl MirrorError {
         )
     }
 
-    /// Whether the target has refused the request for lack of a permission.
+    /// Whether the target has said that it has no room.
+    pub(crate) fn lacks_room(&self) -> bool {
+        matches!(self, Self::Full(_) | Self::SystemDiskFull(_))
+            || self.cause() == Some(FaultCause::Full)
+    }
+
+    /// Returns why a request to a bucket has failed.
+    pub(crate) fn cause(&self) -> Option<FaultCause> {
+        match self {
+            Self::Bucket { source, .. } => Some(source.cause()),
+            _ => None,
+        }
+    }
+
+    /// Whether the target has refused the request for lack of a permission, or because of a lock.
     pub(crate) fn is_denied(&self) -> bool {
         match self {
             Self::Io { source, .. } => source.kind() == io::ErrorKind::PermissionDenied,
-            Self::Bucket { source, .. } => source.is_denied(),
+            Self::Bucket { source, .. } => {
+                matches!(source.cause(), FaultCause::Denied | FaultCause::Locked)
+            }
             _ => false,
         }
     }

@@ -14,6 +14,9 @@ pub(crate) const OBJECTS_DIR: &str = "objects";
 pub(crate) const LISTS_DIR: &str = "lists";
 pub(crate) const STATES_DIR: &str = "states";
 pub(crate) const README_FILE: &str = "README.txt";
+pub(crate) const FORMAT_FILE: &str = "qsfs-format.md";
+/// A mirror carries no program that reads it, because whoever keeps the mirror could make that program steal the kit.
+pub(crate) const FORMAT_PAGE: &str = include_str!("../../../docs/internals/format.md");
 
 /// Returns the name of the directory with the mirror of a volume.
 pub(crate) fn volume_dir(volume: qsfs_zstor::id::VolumeId) -> String {
@@ -29,8 +32,10 @@ pub(crate) fn readme(volume: &str) -> String {
          \n\
          \x20   qsfs extract --kit {volume}.kit --from TARGET --to restored\n\
          \n\
+         `qsfs recover mirror TARGET --kit {volume}.kit` with your new disks makes a whole cluster of it instead.\n\
+         \n\
          Do not remove or change single files here, because the states share them. To give up the copy, remove this\n\
-         whole directory. The page docs/internals/format.md in the source of QSFS describes the files.\n"
+         whole directory. If QSFS itself cannot be had any more, {FORMAT_FILE} tells a programmer how to read it.\n"
     )
 }
 

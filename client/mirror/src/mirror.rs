@@ -5,21 +5,26 @@ use crate::format::catalog::Catalog;
 use crate::format::object::{HASH_BYTES, MirroredDatafile};
 use crate::format::state::{DatafileList, MirrorState, StateCopy, StateFile, TextHash, parse_list};
 use crate::format::{LISTS_DIR, OBJECTS_DIR, README_FILE, STATES_DIR};
+use crate::target::fault::FaultCause;
 use crate::target::{Contents, MirrorPlace, Target};
 use bytes::Bytes;
 use futures::future::{FutureExt, join_all};
 use futures::stream::{self, StreamExt, TryStreamExt};
+use parking_lot::Mutex;
 use qsfs_link::{Limit, Throttle};
+use qsfs_proto::backoff::Backoff;
 use qsfs_zstor::codec::ObjectHeader;
 use qsfs_zstor::id::VolumeId;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
+use std::time::Duration;
 
 /// Wrong bytes are fetched this often, because a server may have damaged them only on their way.
 const READ_ATTEMPTS: usize = 3;
 /// One failure while other files are delivered proves nothing, because an outage may just have ended.
-const WITHHELD_AFTER_FAILURES: u32 = 2;
+const WITHHELD_AFTER_FAILURES: u32 = 5;
+const FAILURE_PAUSES: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(8));
 /// The number of states, and of lists, that are read at the same time.
 const TEXTS_AHEAD: usize = 8;
 /// An object is verified in ranges of this size.
@@ -30,6 +35,8 @@ pub struct Mirror {
     pub(crate) target: Box<dyn Target>,
     /// The volume that is mirrored.
     pub volume: VolumeId,
+    /// The objects that the server has failed for, while it delivered other files.
+    withheld: Mutex<BTreeSet<MirroredDatafile>>,
 }
 
 impl std::fmt::Debug for Mirror {
@@ -48,7 +55,11 @@ impl Mirror {
         let throttle = Arc::new(Throttle::default());
         throttle.set_limit(upload_limit);
         let target = place.open(volume, throttle)?;
-        Ok(Self { target, volume })
+        Ok(Self {
+            target,
+            volume,
+            withheld: Mutex::default(),
+        })
     }
 
     pub(crate) async fn catalog(&self) -> Result<Catalog, MirrorError> {
@@ -203,7 +214,10 @@ impl Mirror {
                 let is_lost = list.as_ref().is_err_and(MirrorError::is_loss);
                 has_gap.insert(hash, !is_lost && lacks_any(&list?));
             }
-            if lacks_any(&state.journals) || state.lists.iter().any(|list| has_gap[&list.hash]) {
+            if state.unrecorded > 0
+                || lacks_any(&state.journals)
+                || state.lists.iter().any(|list| has_gap[&list.hash])
+            {
                 incomplete.insert(file);
             }
         }
@@ -222,21 +236,23 @@ impl Mirror {
         let accept =
             |read: Bytes| (read.len() as u64 == bytes).then(|| open(object.convert(read)))?;
         let mut failures = 0;
+        let mut pauses = FAILURE_PAUSES;
         loop {
             let error = match self.read(object.path(), Some(range.clone()), &accept).await {
                 Err(error) => error,
                 read => return read,
             };
-            let MirrorError::Bucket { source, .. } = &error else {
-                return Err(error);
-            };
-            if !(source.is_archived() || (source.may_be_damage() && self.delivers_others().await)) {
-                return Err(error);
+            match error.cause() {
+                Some(FaultCause::Archived) => return Err(MirrorError::Withheld(Box::new(error))),
+                Some(FaultCause::Failure) if self.delivers_others().await => failures += 1,
+                _ => return Err(error),
             }
-            failures += 1;
-            if source.is_archived() || failures == WITHHELD_AFTER_FAILURES {
+            // A reader tries a damaged object piece by piece, and must not wait that long for each.
+            if failures == WITHHELD_AFTER_FAILURES || self.withheld.lock().contains(&object) {
+                self.withheld.lock().insert(object);
                 return Err(MirrorError::Withheld(Box::new(error)));
             }
+            tokio::time::sleep(pauses.next_pause()).await;
         }
     }
 
@@ -309,6 +325,7 @@ impl Mirror {
         object: MirroredDatafile,
         contents: Contents<'_>,
     ) -> Result<(), MirrorError> {
+        self.withheld.lock().remove(&object);
         let file = contents.map_ok(move |part| object.convert(part)).boxed();
         self.target.put(&object.path(), object.bytes(), file).await
     }

@@ -4,7 +4,8 @@
 mod bucket;
 pub(crate) mod credentials;
 mod directory;
-pub(crate) mod http;
+pub(crate) mod fault;
+mod http;
 
 use crate::error::MirrorError;
 use crate::format::{STATES_DIR, volume_dir};

@@ -9,6 +9,7 @@ use crate::error::MirrorError;
 use crate::format::catalog::CopierMark;
 use crate::format::object::MirroredDatafile;
 use crate::format::state::{StateFile, TextHash};
+use crate::format::{FORMAT_FILE, FORMAT_PAGE, README_FILE, readme};
 use futures::future::FutureExt;
 use futures::stream::{self, StreamExt};
 use qsfs_zstor::id::Stream;
@@ -19,8 +20,6 @@ const READS_MAX: usize = 8;
 /// A sample ends when it has found so many objects, or so many bytes, intact since the last damaged one.
 const SAMPLE_OBJECTS: u64 = 16;
 const SAMPLE_BYTES: u64 = 128 << 20;
-/// Beside its sample, a check reads the journals and checkpoints of the newest state until it has so many bytes.
-const NAMES_BYTES: u64 = 1 << 30;
 
 /// What states need and the mirror does not have intact.
 #[derive(Debug, Default)]
@@ -138,6 +137,7 @@ impl Copier {
         if damage.hides_objects() {
             survey.is_needed.fill(true);
         }
+        self.refresh_texts().await;
         let rotten = self.find_rot(&survey.is_needed).await?;
         self.holdings.rotten.clone_from(&rotten);
         for state in self.lasting_states() {
@@ -179,9 +179,24 @@ impl Copier {
             .filter(|object| self.holdings.has(object))
             .collect();
         for object in repaired {
-            self.remove_mark(CopierMark::Damaged(object)).await?;
+            self.remove_mark(CopierMark::Damaged(object)).await;
         }
         Ok(damage)
+    }
+
+    /// Gives the mirror the texts of this version for somebody who finds it. It works without them.
+    async fn refresh_texts(&self) {
+        for (path, text) in [
+            (README_FILE, readme(&self.volume_name)),
+            (FORMAT_FILE, FORMAT_PAGE.to_owned()),
+        ] {
+            let found = self.mirror.target.get(path, None).await;
+            if found.map_or_else(|error| error.is_loss(), |found| found != text)
+                && let Err(error) = self.mirror.put_text(path, text).await
+            {
+                tracing::debug!(%error, "cannot update {path}");
+            }
+        }
     }
 
     /// Downloads the objects with a mark, those with the newest names, and a sample of the others or all of them.
@@ -197,7 +212,6 @@ impl Copier {
             .newest
             .as_ref()
             .map_or(&[][..], |state| &state.journals);
-        let mut names_bytes = 0;
         let mut rotten = BTreeSet::new();
         let mut checked_bytes = 0;
         let mut intact_objects = 0;
@@ -213,8 +227,7 @@ impl Copier {
             at = (at + step) % objects.len();
             let object = objects[at];
             let is_suspect = self.holdings.is_suspect(object);
-            let has_names =
-                names_bytes < NAMES_BYTES && journals.binary_search(&object.original()).is_ok();
+            let has_names = journals.binary_search(&object.original()).is_ok();
             let is_wanted = depth == CheckDepth::All
                 || (intact_objects < SAMPLE_OBJECTS && intact_bytes < SAMPLE_BYTES);
             if !is_needed[at] || !(is_wanted || is_suspect || has_names) {
@@ -222,14 +235,12 @@ impl Copier {
             }
             checked_bytes += object.bytes();
             if self.is_intact(object).await? {
-                if has_names {
-                    names_bytes += object.bytes();
-                } else {
+                if !has_names {
                     intact_objects += 1;
                     intact_bytes += object.bytes();
                 }
                 if is_suspect {
-                    self.remove_mark(CopierMark::Damaged(object)).await?;
+                    self.remove_mark(CopierMark::Damaged(object)).await;
                 }
             } else {
                 intact_objects = 0;

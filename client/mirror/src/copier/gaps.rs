@@ -51,7 +51,16 @@ impl Copier {
 
     /// Says what the newest state lacks, if anything.
     pub(super) fn describe_gaps(&self) -> Option<String> {
-        let first = self.left_out.keys().next()?;
+        let Some(first) = self.left_out.keys().next() else {
+            return (self.inventory.unrecorded > 0).then(|| {
+                format!(
+                    "the newest state is incomplete, because the files use {} that a recovery has not found; `qsfs \
+                     fsck {}` names these files",
+                    counted(self.inventory.unrecorded, "datafile"),
+                    self.volume_name
+                )
+            });
+        };
         Some(format!(
             "the newest state is incomplete, because the cluster cannot deliver {}, such as {}; `qsfs fsck {}` names \
              the affected files",
@@ -64,7 +73,7 @@ impl Copier {
     /// Reports the state of the inventory, which the mirror has now. Only a complete state makes a mirror current.
     pub(super) fn describe_published(&self, report: &mut MirrorReport) {
         self.holdings.describe(report);
-        if self.left_out.is_empty() {
+        if self.left_out.is_empty() && self.inventory.unrecorded == 0 {
             self.holdings.describe_state(report);
             report.current_ms = self.inventory.time_ms;
             return;

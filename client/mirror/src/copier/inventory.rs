@@ -8,6 +8,7 @@
 //! again. The inventory may have datafiles that the head does not need.
 
 use crate::format::object::MirroredDatafile;
+use crate::format::state::MirrorState;
 use qsfs_proto::api::{Head, MetadError, Volume};
 use qsfs_proto::client::{MetadClient, PAGE_MAX};
 use qsfs_proto::watch::{Change, WatchEvent, WatchRequest};
@@ -42,6 +43,8 @@ pub(super) struct VolumeInventory {
     /// Whether the last refresh has found exactly the present records. A watch stops at the head, so it misses the
     /// datafiles that the writer releases after that.
     pub(super) is_exact: bool,
+    /// The number of datafiles that the files use although a recovery has not found them.
+    pub(super) unrecorded: u64,
     position: Option<WatchPosition>,
     head_since: Instant,
 }
@@ -66,6 +69,7 @@ impl VolumeInventory {
             datafiles: Vec::new(),
             time_ms: 0,
             is_exact: false,
+            unrecorded: 0,
             position: None,
             head_since: Instant::now(),
         }
@@ -88,6 +92,13 @@ impl VolumeInventory {
         let is_usable =
             |at: &WatchPosition| is_large && (at.is_settled || at.listed_at.elapsed() < LIST_EVERY);
         let mut position = self.position.take().filter(is_usable);
+        let name = metad.volume_by_id(self.volume.id).await?.name;
+        let mut volumes = metad.status().await?.volumes.into_iter();
+        if let Some(status) = volumes.find(|status| status.name == name.as_str()) {
+            self.unrecorded = status.unrecorded;
+            // A watch would show only with the next head that the volume has released half of its datafiles.
+            position = position.filter(|_| status.datafiles >= self.datafiles.len() as u64 / 2);
+        }
         self.is_exact = false;
         for _ in 0..LISTINGS_MAX {
             let from = match position.take() {
@@ -103,6 +114,14 @@ impl VolumeInventory {
             "the writer of the volume changes again and again while its records are listed"
                 .to_owned(),
         ))
+    }
+
+    /// Returns the state that the mirror must get.
+    pub(super) fn state(&self) -> MirrorState {
+        MirrorState {
+            unrecorded: self.unrecorded,
+            ..MirrorState::of(&self.datafiles)
+        }
     }
 
     fn set_volume(&mut self, volume: Volume) {

@@ -8,16 +8,20 @@ use super::publish::PlacedMark;
 use super::{CheckDepth, Copier};
 use crate::error::MirrorError;
 use crate::format::catalog::{CopierMark, ExpiredStates};
+use crate::format::object::MirroredDatafile;
 use crate::format::state::{StateCopy, StateFile};
 use futures::future::FutureExt;
 use futures::stream::{self, StreamExt};
 use qsfs_proto::clock::millis;
 use qsfs_zstor::random::os_random;
+use std::cmp::Reverse;
 use std::time::Duration;
 use tokio::time::Instant;
 
 /// The files that one sweep deletes. Its mark lists them, and must be small enough for a slow link.
 const SWEEP_FILES_MAX: usize = 10_000;
+/// The largest mark of a sweep needs less room than this.
+const MARK_ROOM_BYTES: u64 = 1 << 20;
 const DELETIONS_MAX: usize = 8;
 const KEEP_DEFAULT: Duration = Duration::from_secs(30 * 24 * 3_600);
 
@@ -56,7 +60,7 @@ impl Copier {
             }
         }
         for mark in former {
-            self.remove_mark(mark).await?;
+            self.remove_mark(mark).await;
             self.holdings.catalog.marks.remove(&mark);
         }
         Ok(())
@@ -67,6 +71,18 @@ impl Copier {
         self.holdings.is_listed = false;
         let pruned = async {
             self.look().await?;
+            // The target has no room for the mark of this choice.
+            if let Some(newest) = self
+                .holdings
+                .catalog
+                .newest()
+                .filter(|_| self.options.accept_shrink)
+            {
+                self.holdings
+                    .catalog
+                    .marks
+                    .insert(CopierMark::Shrunk(newest.number), 0);
+            }
             self.prune(true).await
         };
         if let Err(error) = pruned.await {
@@ -173,12 +189,23 @@ impl Copier {
         let number = os_random();
         let mark = CopierMark::Sweep(number);
         // Find out first whether this key may delete, because the mark could not be removed otherwise.
-        self.mirror.target.delete(&mark.path()).await?;
+        self.mirror
+            .target
+            .delete(&CopierMark::Sweep(!number).path())
+            .await?;
         let text: String = garbage
             .iter()
             .map(|(path, _)| format!("{path}\n"))
             .collect();
-        let placed = self.place_mark(mark, text).await?;
+        let placed = match self.place_mark(mark, text).await {
+            Err(error) if error.lacks_room() => {
+                return match self.free_without_mark(garbage).await? {
+                    true => Ok(true),
+                    false => Err(error),
+                };
+            }
+            placed => placed?,
+        };
         let catalog = &placed.catalog;
         let is_writing = |mark: &CopierMark| {
             matches!(mark, CopierMark::Begun(_)) && catalog.is_live(*mark, placed.target_ms)
@@ -190,27 +217,73 @@ impl Copier {
             && !catalog.marks.keys().any(is_writing);
         let count = garbage.len();
         self.holdings.is_listed = false;
-        if is_alone {
-            self.summary.freed_bytes += self.delete_all(garbage, &placed).await?;
+        let deleted = match is_alone {
+            true => self.delete_all(garbage, &placed).await,
+            false => Ok(0),
+        };
+        // After any other error, a deletion may still take effect, so the mark must stay.
+        if deleted.as_ref().is_err_and(|error| !error.is_denied()) {
+            return deleted.map(|_| false);
         }
-        self.mirror
-            .put_text(
-                &CopierMark::Swept(number).path(),
-                "A copier has deleted unneeded files.\n".to_owned(),
-            )
-            .await?;
-        self.mirror.target.delete(&mark.path()).await?;
+        self.mark_swept(number).await?;
+        self.end_mark(mark, &placed).await;
         self.look().await?;
+        self.summary.freed_bytes += deleted?;
         let is_stale = |old: &CopierMark| match old {
             CopierMark::Damaged(object) => !self.holdings.has_file(object),
             _ => !catalog.is_live(*old, placed.target_ms),
         };
         let stale: Vec<_> = catalog.marks.keys().copied().filter(is_stale).collect();
         for old in stale {
-            self.mirror.target.delete(&old.path()).await?;
+            self.remove_mark(old).await;
             self.holdings.catalog.marks.remove(&old);
         }
         Ok(is_alone && count == SWEEP_FILES_MAX)
+    }
+
+    async fn mark_swept(&self, number: u64) -> Result<(), MirrorError> {
+        let text = "A copier has deleted unneeded files.\n".to_owned();
+        self.mirror
+            .put_text(&CopierMark::Swept(number).path(), text)
+            .await
+    }
+
+    /// Makes room for the mark of a sweep in a target that is completely full. Returns whether it has deleted anything.
+    ///
+    /// No mark protects this step. So it takes only a few objects, and only those that the volume had released before
+    /// the state that is being copied. Another copier could need them only for an outdated state, for which it has no
+    /// room either.
+    async fn free_without_mark(
+        &mut self,
+        mut garbage: Vec<(String, u64)>,
+    ) -> Result<bool, MirrorError> {
+        let head = self.inventory.volume.head.datafile;
+        garbage.retain(|(path, _)| {
+            MirroredDatafile::parse_path(path).is_some_and(|object| object.id < head)
+        });
+        garbage.sort_by_key(|(_, bytes)| Reverse(*bytes));
+        let has_new_states = !self.mirror.catalog().await?.is_like(&self.holdings.catalog);
+        if garbage.is_empty() || has_new_states {
+            return Ok(false);
+        }
+        // A bucket may be far beyond its quota, so each attempt frees as much as all earlier ones.
+        let wanted_bytes = self
+            .summary
+            .freed_bytes
+            .saturating_mul(2)
+            .max(MARK_ROOM_BYTES);
+        self.holdings.is_listed = false;
+        for (path, bytes) in garbage {
+            self.mirror.target.delete(&path).await?;
+            self.summary.freed_bytes += bytes;
+            if self.summary.freed_bytes >= wanted_bytes {
+                break;
+            }
+        }
+        // Other copiers must list the objects again. If there is still no room, the next attempt tells them.
+        let _ = self.mark_swept(os_random()).await;
+        self.look().await?;
+        Ok(true)
     }
 
     /// Deletes files for as long as the mark allows. Returns their size.

@@ -9,10 +9,14 @@ use crate::error::MirrorError;
 use crate::format::catalog::{Catalog, CopierMark, MARK_LIFE_MS};
 use crate::format::object::MirroredDatafile;
 use crate::format::state::{DatafileList, MirrorState, StateCopy, StateFile, TextHash, lists_of};
+use crate::target::TargetClock;
 use bytes::Bytes;
 use qsfs_proto::clock::{millis, now_ms};
 use std::time::Duration;
 use tokio::time::Instant;
+
+/// B2 may carry out two calls on one key in the wrong order, unless this time lies between them.
+const SAME_KEY_PAUSE: Duration = Duration::from_secs(1);
 
 /// A mark that this copier has stored, and the catalog after that.
 pub(super) struct PlacedMark {
@@ -21,6 +25,7 @@ pub(super) struct PlacedMark {
     pub(super) target_ms: u64,
     placed_at: Instant,
     placed_ms: u64,
+    stored_at: Instant,
 }
 
 impl PlacedMark {
@@ -40,6 +45,7 @@ impl Copier {
         let placed_at = Instant::now();
         let placed_ms = now_ms();
         self.mirror.put_text(&mark.path(), text).await?;
+        let stored_at = Instant::now();
         let catalog = self.mirror.catalog().await?;
         let target_ms = *catalog.marks.get(&mark).ok_or(MirrorError::Inconsistent)?;
         Ok(PlacedMark {
@@ -47,20 +53,28 @@ impl Copier {
             target_ms,
             placed_at,
             placed_ms,
+            stored_at,
         })
     }
 
-    /// Deletes a mark, unless the target does not allow that.
-    pub(super) async fn remove_mark(&self, mark: CopierMark) -> Result<(), MirrorError> {
-        match self.mirror.target.delete(&mark.path()).await {
-            Err(error) if error.is_denied() => Ok(()),
-            other => other,
+    /// Deletes a mark if that is possible. One that stays only costs a wait or another check.
+    pub(super) async fn remove_mark(&self, mark: CopierMark) {
+        if let Err(error) = self.mirror.target.delete(&mark.path()).await {
+            tracing::debug!(%error, "cannot delete a mark");
         }
+    }
+
+    /// Deletes a mark that this copier has just stored.
+    pub(super) async fn end_mark(&self, mark: CopierMark, placed: &PlacedMark) {
+        if self.mirror.target.clock() == TargetClock::Independent {
+            tokio::time::sleep_until(placed.stored_at + SAME_KEY_PAUSE).await;
+        }
+        self.remove_mark(mark).await;
     }
 
     /// Writes the state of the inventory, whose objects were uploaded. Returns false if the pass must be repeated.
     pub(super) async fn publish(&mut self) -> Result<bool, MirrorError> {
-        let state = MirrorState::of(&self.inventory.datafiles);
+        let state = self.inventory.state();
         self.put_lists(&state).await?;
         if self.holdings.newest.as_ref() == Some(&state) {
             return Ok(true);
@@ -115,7 +129,7 @@ impl Copier {
             self.holdings.newest = Some(state);
             self.summary.is_new = true;
         }
-        self.remove_mark(mark).await?;
+        self.end_mark(mark, &placed).await;
         may_write
     }
 

@@ -67,7 +67,7 @@ pub(crate) struct Catalog {
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct ExpiredStates {
     pub(crate) deletable: Vec<StateFile>,
-    /// The number of states that stay, because the newest state has less than half of their size.
+    /// The number of states that will not expire, because the newest state has less than half of their size.
     pub(crate) held: u64,
 }
 
@@ -180,17 +180,20 @@ impl Catalog {
                 .max(target_ms.saturating_sub(since_ms))
                 > keep_ms
         };
-        let mut expired = ExpiredStates::default();
-        let Some((replacing, _)) = self.states.iter().rfind(is_old) else {
-            return expired;
-        };
-        for (state, _) in self.states.range(..*replacing) {
-            if self.is_held(state) {
-                expired.held += 1;
-            } else {
-                expired.deletable.push(*state);
-            }
+        let replacing = self.states.iter().rfind(is_old);
+        let replaced = replacing
+            .into_iter()
+            .flat_map(|(replacing, _)| self.states.range(..*replacing));
+        ExpiredStates {
+            deletable: replaced
+                .map(|(state, _)| *state)
+                .filter(|state| !self.is_held(state))
+                .collect(),
+            held: self
+                .states
+                .keys()
+                .filter(|state| self.is_held(state))
+                .count() as u64,
         }
-        expired
     }
 }

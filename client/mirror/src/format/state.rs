@@ -143,6 +143,8 @@ pub struct MirrorState {
     pub journals: Vec<MirroredDatafile>,
     /// The lists of the datafiles with file contents, in the order of their ids.
     pub lists: Vec<DatafileList>,
+    /// The number of datafiles that the files use, and that no list can name because they have no record.
+    pub unrecorded: u64,
 }
 
 /// Cuts datafiles, which are in the order of their ids, into lists. Returns each list with its text.
@@ -186,6 +188,7 @@ impl MirrorState {
         Self {
             journals: journals.copied().collect(),
             lists: lists_of(datafiles).map(|(list, _)| list).collect(),
+            unrecorded: 0,
         }
     }
 
@@ -203,6 +206,9 @@ impl MirrorState {
         }
         for list in &self.lists {
             let _ = writeln!(text, "list {:016x} {}", list.first.0, list.hash);
+        }
+        if self.unrecorded > 0 {
+            let _ = writeln!(text, "unrecorded {}", self.unrecorded);
         }
         text
     }
@@ -224,6 +230,7 @@ impl MirrorState {
                         hash: TextHash::parse(hash)?,
                     });
                 }
+                Some(("unrecorded", count)) => state.unrecorded = count.parse().ok()?,
                 _ => {}
             }
         }

@@ -2,7 +2,8 @@
 //! checkpoints and datafiles.
 
 use super::credentials::BucketAccess;
-use super::http::{BucketFault, PacedHttp};
+use super::fault::{BucketFault, FaultCause};
+use super::http::PacedHttp;
 use super::{Contents, Creation, ListedFile, PART_BYTES, Target, TargetClock};
 use crate::error::MirrorError;
 use async_trait::async_trait;
@@ -110,6 +111,23 @@ impl BucketTarget {
         }
     }
 
+    /// Whether the file at this path begins with these bytes. Its name fixes its size.
+    async fn has(&self, path: &str, contents: &PutPayload) -> bool {
+        let mut at = 0;
+        for part in contents.iter().filter(|part| !part.is_empty()) {
+            let end = at + part.len() as u64;
+            if !self
+                .get(path, Some(at..end))
+                .await
+                .is_ok_and(|found| found == part)
+            {
+                return false;
+            }
+            at = end;
+        }
+        true
+    }
+
     async fn put_parts(
         &self,
         path: &str,
@@ -134,7 +152,7 @@ impl BucketTarget {
             // If the first answer was lost, the server no longer knows the upload.
             Err(error) => match failed(error) {
                 MirrorError::Bucket { source, .. }
-                    if source.is_missing()
+                    if source.cause() == FaultCause::Missing
                         && self
                             .store
                             .head(&key)
@@ -191,10 +209,10 @@ impl Target for BucketTarget {
             None => async { self.store.get(&key).await?.bytes().await }.await,
         };
         read.map_err(|error| match self.failed("download", path, &error) {
-            MirrorError::Bucket { source, .. } if source.is_missing() => {
+            MirrorError::Bucket { source, .. } if source.cause() == FaultCause::Missing => {
                 MirrorError::Missing(path.to_owned())
             }
-            MirrorError::Bucket { source, .. } if source.is_beyond_end() => {
+            MirrorError::Bucket { source, .. } if source.cause() == FaultCause::BeyondEnd => {
                 MirrorError::Damaged(path.to_owned())
             }
             error => error,
@@ -214,7 +232,16 @@ impl Target for BucketTarget {
                 true => Some(self.large_turn.lock().await),
                 false => None,
             };
-            return self.store.put(&key, whole).await.map(drop).map_err(failed);
+            return match self.store.put(&key, whole.clone()).await.map_err(failed) {
+                // If the answer to the first attempt was lost, a locked bucket refuses the second one.
+                Err(error)
+                    if error.cause() == Some(FaultCause::Locked)
+                        && self.has(path, &whole).await =>
+                {
+                    Ok(())
+                }
+                stored => stored.map(drop),
+            };
         }
         let upload = self.store.create_multipart(&key).await.map_err(failed)?;
         let outcome = self.put_parts(path, &upload, bytes, parts).await;
@@ -228,7 +255,9 @@ impl Target for BucketTarget {
     async fn delete(&self, path: &str) -> Result<(), MirrorError> {
         let deleted = self.store.delete(&self.key(path)).await;
         match deleted.map_err(|error| self.failed("delete", path, &error)) {
-            Err(MirrorError::Bucket { source, .. }) if source.is_missing() => Ok(()),
+            Err(MirrorError::Bucket { source, .. }) if source.cause() == FaultCause::Missing => {
+                Ok(())
+            }
             other => other,
         }
     }

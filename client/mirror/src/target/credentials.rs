@@ -130,12 +130,14 @@ impl BucketAccess {
     ) -> Result<Self, MirrorError> {
         let profile = variable("AWS_PROFILE").unwrap_or_else(|| "default".to_owned());
         let in_file = settings_in(file.unwrap_or_default(), &profile);
+        // systemd turns the lines of a file in the format of `~/.aws/credentials` into variables with these names.
+        let has_lower_case =
+            variable("AWS_ACCESS_KEY_ID").is_none() && variable("aws_access_key_id").is_some();
         let in_variable = |name: &str| {
-            Some(
-                variable(&format!("AWS_{}", name.to_uppercase()))?
-                    .trim()
-                    .to_owned(),
-            )
+            let in_lower_case = || variable(&format!("aws_{name}")).or_else(|| variable(name));
+            let found = variable(&format!("AWS_{}", name.to_uppercase()));
+            let found = found.or_else(|| has_lower_case.then(in_lower_case)?);
+            Some(found?.trim().to_owned())
         };
         let secret = |name: &str| match file {
             Some(_) => in_file.get(name).cloned(),
@@ -169,7 +171,17 @@ impl BucketAccess {
                 "the key or the region has a space or an invisible character",
             ));
         }
-        let endpoint = setting(&["endpoint_url_s3", "endpoint_url"]);
+        let endpoint = setting(&["endpoint_url_s3", "endpoint_url", "endpoint"]);
+        // Amazon must not get the requests that are meant for another server.
+        if endpoint.is_none()
+            && in_file
+                .keys()
+                .any(|name| name.contains("endpoint") || name.contains("host"))
+        {
+            return Err(usage(
+                "the file of credentials names a server, but not as endpoint_url",
+            ));
+        }
         let is_aws = endpoint.is_none();
         let endpoint = endpoint.or_else(|| Some(format!("s3.{}.amazonaws.com", region.as_ref()?)));
         let endpoint =

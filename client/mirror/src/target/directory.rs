@@ -31,6 +31,8 @@ const SYSTEM_RESERVE_BYTES: u64 = 1 << 30;
 const MOUNT_PARENTS: [&str; 3] = ["/mnt", "/media", "/run/media"];
 /// A step that takes longer belongs to a disk or a file server that hangs.
 const SILENCE_MAX: Duration = Duration::from_secs(600);
+/// The errors of a bad sector. ext4 and XFS report damaged structures with the last two.
+const DAMAGE: [Errno; 3] = [Errno::IO, Errno::UCLEAN, Errno::BADMSG];
 
 pub(super) struct DirectoryTarget {
     target: PathBuf,
@@ -134,6 +136,19 @@ fn remove_abandoned(incoming: &Path) -> io::Result<()> {
     Ok(())
 }
 
+/// Whether a listing may go on after this error. An object that it lacks counts as missing, but the objects of a state
+/// that it lacks would be deleted.
+fn may_skip(path: &str, error: &io::Error) -> bool {
+    let is_skipped = path
+        .strip_prefix(OBJECTS_DIR)
+        .is_some_and(|rest| !rest.is_empty())
+        && Errno::from_io_error(error).is_some_and(|errno| DAMAGE.contains(&errno));
+    if is_skipped {
+        tracing::warn!(path, %error, "a part of the mirror cannot be listed");
+    }
+    is_skipped
+}
+
 /// Returns the files and the directories in a directory, each with its name after `prefix`.
 fn read_dir(dir: &Path, prefix: &str) -> io::Result<(Vec<ListedFile>, Vec<String>)> {
     let mut files = Vec::new();
@@ -152,7 +167,7 @@ fn read_dir(dir: &Path, prefix: &str) -> io::Result<(Vec<ListedFile>, Vec<String
                     .map_or(0, millis),
             }),
             // Another copier has just deleted it.
-            Err(error) if error.kind() == ErrorKind::NotFound => {}
+            Err(error) if error.kind() == ErrorKind::NotFound || may_skip(&path, &error) => {}
             Err(error) => return Err(error),
         }
     }
@@ -261,7 +276,11 @@ impl Target for DirectoryTarget {
         while let Some(next) = waiting.pop() {
             let is_top = next == dir;
             let path = self.root.join(&next);
-            let (files, dirs) = on_disk("list", &path, move |path| read_dir(path, &next)).await?;
+            let list = move |path: &Path| match read_dir(path, &next) {
+                Err(error) if may_skip(&next, &error) => Ok((Vec::new(), Vec::new())),
+                listed => listed,
+            };
+            let (files, dirs) = on_disk("list", &path, list).await?;
             for file in files {
                 visit(file);
             }
@@ -276,6 +295,10 @@ impl Target for DirectoryTarget {
         let range = range.unwrap_or(0..READ_BYTES_MAX);
         let read = on_disk("read", &self.root.join(path), move |path| {
             let mut file = File::open(path)?;
+            // Every reader begins with the header. Cached pages would hide what the disk has stored wrongly.
+            if range.start == 0 {
+                let _ = rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::DontNeed);
+            }
             let wanted = range
                 .end
                 .min(file.metadata()?.len())
@@ -297,10 +320,7 @@ impl Target for DirectoryTarget {
             {
                 Err(MirrorError::Missing(path.to_owned()))
             }
-            // ext4 and XFS report damaged structures with the last two.
-            Some(Errno::IO | Errno::UCLEAN | Errno::BADMSG)
-                if self.is_plugged_in().await == Some(true) =>
-            {
+            Some(errno) if DAMAGE.contains(&errno) && self.is_plugged_in().await == Some(true) => {
                 Err(MirrorError::Damaged(path.to_owned()))
             }
             _ => read.map(Bytes::from),

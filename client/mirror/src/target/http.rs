@@ -5,10 +5,11 @@
 
 use super::READ_BYTES_MAX;
 use super::credentials::BucketAccess;
+use super::fault::{BucketFault, FaultCause};
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures::stream::{self, BoxStream, StreamExt};
-use http::{HeaderValue, Method, Request, Response, StatusCode, Uri, header};
+use http::{HeaderValue, Method, Request, Response, Uri, header};
 use http_body_util::{BodyExt, StreamBody};
 use hyper::body::Frame;
 use hyper::client::conn::http1::{self, SendRequest};
@@ -40,6 +41,8 @@ const SILENCE_MAX: Duration = Duration::from_secs(60);
 const ATTEMPTS_MAX: u32 = 14;
 /// The same while the server has never answered, so that a wrong address is reported soon.
 const FIRST_ATTEMPTS_MAX: u32 = 5;
+/// The same for a failure to deliver a range of an object. Its reader then looks whether other files are delivered.
+const RANGE_ATTEMPTS_MAX: u32 = 4;
 const FIRST_PAUSE: Duration = Duration::from_millis(100);
 const PAUSE_MAX: Duration = Duration::from_secs(60);
 /// An unused connection is given up before most servers close it.
@@ -49,111 +52,6 @@ const IDLE_CONNECTIONS_MAX: usize = 16;
 const FRAME_BYTES: usize = 32 << 10;
 /// The bytes that may wait in the library, where they would hide that an upload moves.
 const BUFFER_BYTES_MAX: usize = 128 << 10;
-const ERROR_TEXT_CHARS_MAX: usize = 200;
-
-/// Why a request to a bucket has failed.
-#[derive(Debug, Clone, thiserror::Error)]
-pub enum BucketFault {
-    /// The connection has failed.
-    #[error("{0}; check the URL of the server, and the network")]
-    Network(String),
-    /// The server has answered with an error.
-    #[error("the server answered {} {code}{}", status.as_u16(), explanation(*status, code, message))]
-    Refused {
-        /// The status of HTTP.
-        status: StatusCode,
-        /// The name of the error in S3. It may be empty.
-        code: String,
-        /// The server's own explanation.
-        message: String,
-    },
-    /// The request or the answer is not what S3 describes.
-    #[error("{0}")]
-    Unexpected(String),
-}
-
-fn explanation(status: StatusCode, code: &str, message: &str) -> String {
-    let advice = match (status.as_u16(), code) {
-        (_, "NoSuchBucket") => "; create the bucket, or correct its name",
-        (_, "RequestTimeTooSkewed") => "; set the clock of this machine",
-        (_, "InvalidObjectState") => {
-            "; move the objects back to a storage class that can be read at once"
-        }
-        (300..=399, _) | (_, "AuthorizationHeaderMalformed") => {
-            "; check the region and the URL of the server"
-        }
-        (401 | 403, _) => {
-            "; check the key, its permissions for this bucket, and the clock of this machine"
-        }
-        _ => "",
-    };
-    match message {
-        "" => advice.to_owned(),
-        message => format!(" ({message}){advice}"),
-    }
-}
-
-impl BucketFault {
-    /// Takes only two elements from the answer, because the others may repeat the request with its token.
-    fn of_answer(answer: &Response<Bytes>) -> Self {
-        let body = String::from_utf8_lossy(answer.body());
-        let element = |name: &str| -> String {
-            let rest = body.split_once(&format!("<{name}>")).unwrap_or_default().1;
-            let text = rest.chars().take_while(|char| *char != '<');
-            text.filter(|char| !char.is_control())
-                .take(ERROR_TEXT_CHARS_MAX)
-                .collect()
-        };
-        Self::Refused {
-            status: answer.status(),
-            code: element("Code"),
-            message: element("Message"),
-        }
-    }
-
-    fn status_and_code(&self) -> (u16, &str) {
-        match self {
-            Self::Refused { status, code, .. } => (status.as_u16(), code),
-            Self::Network(_) | Self::Unexpected(_) => (0, ""),
-        }
-    }
-
-    /// Whether the same request may succeed later. A wrong checksum means that the upload was damaged on its way.
-    fn is_transient(&self) -> bool {
-        let (status, code) = self.status_and_code();
-        let codes = [
-            "RequestTimeout",
-            "BadDigest",
-            "InvalidDigest",
-            "XAmzContentSHA256Mismatch",
-            "IncompleteBody",
-        ];
-        matches!(self, Self::Network(_))
-            || matches!(status, 408 | 409 | 429 | 500 | 502..)
-            || codes.contains(&code)
-    }
-
-    pub(super) fn is_missing(&self) -> bool {
-        matches!(self.status_and_code(), (404, code) if code != "NoSuchBucket")
-    }
-
-    pub(crate) fn is_archived(&self) -> bool {
-        self.status_and_code().1 == "InvalidObjectState"
-    }
-
-    /// Whether a damaged object can cause this. Garage, for example, answers 503 or breaks its answer off.
-    pub(crate) fn may_be_damage(&self) -> bool {
-        matches!(self, Self::Network(_)) || self.status_and_code().0 >= 500
-    }
-
-    pub(super) fn is_beyond_end(&self) -> bool {
-        self.status_and_code().0 == 416
-    }
-
-    pub(crate) fn is_denied(&self) -> bool {
-        matches!(self.status_and_code().0, 401 | 403 | 405)
-    }
-}
 
 type PacedBody = StreamBody<BoxStream<'static, Result<Frame<Bytes>, Infallible>>>;
 /// When an attempt has last moved a byte.
@@ -277,6 +175,12 @@ fn network(error: &(dyn std::error::Error + 'static)) -> BucketFault {
     )
 }
 
+/// The end of a multipart upload gets its status before the server has joined the parts, so an error may follow that.
+fn is_success(request: &PreparedRequest, answer: &Response<Bytes>) -> bool {
+    let has_error = || String::from_utf8_lossy(answer.body()).contains("<Error>");
+    answer.status().is_success() && !(request.unsigned.method() == Method::POST && has_error())
+}
+
 async fn until_silent(moved: &LastMove) {
     loop {
         let deadline = *moved.lock() + SILENCE_MAX;
@@ -300,7 +204,7 @@ impl SharedHttp {
             self.has_answered
                 .fetch_or(outcome.is_ok(), Ordering::Relaxed);
             let (fault, asked_s) = match outcome {
-                Ok(answer) if answer.status().is_success() => return Ok(answer),
+                Ok(answer) if is_success(request, &answer) => return Ok(answer),
                 Ok(answer) => {
                     let asked = answer.headers().get(header::RETRY_AFTER);
                     let asked_s =
@@ -310,11 +214,18 @@ impl SharedHttp {
                 Err(fault) => (fault, None),
             };
             attempts += 1;
-            let attempts_max = match self.has_answered.load(Ordering::Relaxed) {
-                true => ATTEMPTS_MAX,
-                false => FIRST_ATTEMPTS_MAX,
+            let is_range = request.unsigned.headers().contains_key(header::RANGE);
+            let attempts_max = match fault.cause() {
+                FaultCause::Failure if is_range => RANGE_ATTEMPTS_MAX,
+                FaultCause::Failure | FaultCause::Passing => {
+                    match self.has_answered.load(Ordering::Relaxed) {
+                        true => ATTEMPTS_MAX,
+                        false => FIRST_ATTEMPTS_MAX,
+                    }
+                }
+                _ => 1,
             };
-            if !fault.is_transient() || attempts >= attempts_max {
+            if attempts >= attempts_max {
                 return Err(fault);
             }
             tracing::debug!(%fault, attempts, "a request to the bucket is repeated");

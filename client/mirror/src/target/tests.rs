@@ -46,6 +46,32 @@ fn a_target_is_a_path_or_a_bucket_with_a_prefix() {
 }
 
 #[test]
+fn no_spelling_of_a_server_sends_the_requests_to_amazon() {
+    let server = |found: Result<BucketAccess, MirrorError>| {
+        found.map(|access| access.server().to_owned()).ok()
+    };
+    let in_file = |line| {
+        server(access(
+            Some(&format!("{KEY}region = eu\n{line} = s3.example.org\n")),
+            &[],
+        ))
+    };
+    assert_eq!(in_file("endpoint").as_deref(), Some("s3.example.org"));
+    assert_eq!(in_file("AWS_ENDPOINT").as_deref(), Some("s3.example.org"));
+    assert_eq!(in_file("S3_ENDPOINT"), None);
+    let from_systemd = [
+        ("aws_access_key_id", "ID"),
+        ("aws_secret_access_key", "secret"),
+        ("region", "eu"),
+        ("endpoint_url", "https://s3.example.org"),
+    ];
+    assert_eq!(
+        server(access(None, &from_systemd)).as_deref(),
+        Some("s3.example.org")
+    );
+}
+
+#[test]
 fn a_symlink_is_followed_even_if_its_disk_is_missing() {
     let temporary = tempfile::tempdir().unwrap();
     let dir = temporary.path().canonicalize().unwrap();
