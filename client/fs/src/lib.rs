@@ -8,6 +8,7 @@ pub mod errno;
 pub mod filesystem;
 #[doc(hidden)]
 pub mod internal;
+mod local_file;
 pub mod namespace;
 pub mod read_ahead;
 pub mod reserve;

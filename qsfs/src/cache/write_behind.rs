@@ -2,15 +2,16 @@
 
 use crate::units;
 use anyhow::Context as _;
+use qsfs_fs::internal::{LocalAttributes, LocalFile};
 use qsfs_volume::internal::{
     INCOMPLETE_SUFFIX, export_queue, note_tree_exported, queue_bytes, queue_dir, stranded_trees,
     unexported_trees,
 };
 use qsfs_volume::store::layout::StateDir;
-use std::fs::{self, File, FileTimes};
+use std::fs::{self, File};
 use std::io;
 use std::os::unix::ffi::OsStrExt as _;
-use std::os::unix::fs::{MetadataExt as _, lchown, symlink};
+use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 
 /// Says where the stranded work of write-behind is; `None` if there is none.
@@ -129,12 +130,6 @@ fn copy_tree(from: &Path, to: &Path) -> io::Result<()> {
         copy
     };
     // The target may be a filesystem that keeps neither owners nor modes.
-    let _ = lchown(to, Some(found.uid()), Some(found.gid()));
-    let _ = copy.set_permissions(found.permissions());
-    let _ = copy.set_times(
-        FileTimes::new()
-            .set_accessed(found.accessed()?)
-            .set_modified(found.modified()?),
-    );
+    LocalFile::At(to).restore(&LocalAttributes::like(&found, Vec::new()));
     copy.sync_all()
 }

@@ -1,10 +1,11 @@
 //! Copies and compares owners, modes, times and extended attributes, which include ACLs.
 
-use rustix::fs::{AtFlags, CWD, Timespec, Timestamps, UTIME_OMIT, XattrFlags};
+use qsfs_fs::internal::{ACCESS_ACL, DEFAULT_ACL, Lacking, LocalAttributes, LocalFile, Xattrs};
+use rustix::fs::{AtFlags, CWD, Timespec, Timestamps, UTIME_OMIT};
 use rustix::io::Errno;
-use std::fs::{self, Metadata};
+use std::fs::Metadata;
 use std::io;
-use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, lchown};
+use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
 /// The limit of Linux on a list of extended attributes, and on one value.
@@ -14,8 +15,6 @@ pub(super) const UNFINISHED: &str = "user.qsfs.move";
 /// Extended attributes with these prefixes describe the filesystem, and not the file. NFSv4 shows every mode as an
 /// ACL in a format of its own, which [`super::nfs4_acl`] judges.
 const LOCAL_XATTRS: [&str; 3] = ["btrfs.", "security.selinux", "system.nfs4_"];
-const ACCESS_ACL: &[u8] = b"system.posix_acl_access";
-const DEFAULT_ACL: &[u8] = b"system.posix_acl_default";
 /// The bits of a mode that let the group and all others list and enter a directory.
 const PUBLIC_BITS: u32 = 0o055;
 const UNCHANGED_TIME: Timespec = Timespec {
@@ -33,56 +32,56 @@ pub(super) enum XattrMatch {
     Different,
 }
 
-pub(super) fn copy_owner(original: &Metadata, to: &Path) -> io::Result<()> {
-    let present = to.symlink_metadata()?;
-    if (present.uid(), present.gid()) == (original.uid(), original.gid()) {
+/// Fails at the first attribute that a copy did not get.
+fn require_all(lacking: Vec<(Lacking, Errno)>) -> io::Result<()> {
+    let Some((what, errno)) = lacking.into_iter().next() else {
         return Ok(());
-    }
-    lchown(to, Some(original.uid()), Some(original.gid())).map_err(|error| {
-        io::Error::new(
-            error.kind(),
-            format!("its owner cannot be kept ({error}); run the command as root"),
-        )
-    })
+    };
+    let error = io::Error::from(errno);
+    let advice = match what {
+        Lacking::Owner => "; run the command as root",
+        _ => "",
+    };
+    Err(io::Error::new(
+        error.kind(),
+        format!("{what} cannot be kept ({error}){advice}"),
+    ))
 }
 
-/// Copies the owner and the extended attributes to a new file or directory, and sets its mode. A change of the owner
-/// would clear some of the others, so it comes first.
+/// Copies the owner and the extended attributes to a new file or directory, and sets its mode.
 pub(super) fn copy_rights(
     from: &Path,
     original: &Metadata,
     to: &Path,
     mode: u32,
 ) -> io::Result<()> {
-    copy_owner(original, to)?;
-    remove_acls(to)?;
-    copy_xattrs(from, to)?;
-    if !original.is_symlink() {
-        fs::set_permissions(to, fs::Permissions::from_mode(mode))?;
-    }
-    Ok(())
+    require_all(LocalFile::At(to).restore(&LocalAttributes {
+        mode,
+        times: None,
+        ..LocalAttributes::like(original, xattrs(from)?)
+    }))
 }
 
-/// Makes a new directory admit the same users as `from`, which has the same owner. That owner can always fill it.
-pub(super) fn copy_access(from: &Path, original: &Metadata, to: &Path) -> io::Result<()> {
-    remove_acls(to)?;
-    if let Some(acl) = xattr(from, ACCESS_ACL)? {
-        rustix::fs::lsetxattr(to, ACCESS_ACL, &acl, XattrFlags::empty())?;
+/// Gives a new directory the owner of `from`, who can always fill it. If `is_model`, it also admits the same users. It
+/// remains closed if this user cannot give it away.
+pub(super) fn copy_access(
+    from: &Path,
+    original: &Metadata,
+    to: &Path,
+    is_model: bool,
+) -> io::Result<()> {
+    let acl = xattr(from, ACCESS_ACL)?.map(|acl| (ACCESS_ACL.to_vec(), acl));
+    let open = LocalAttributes {
+        mode: original.mode() | libc::S_IRWXU,
+        times: None,
+        ..LocalAttributes::like(original, Vec::from_iter(acl))
+    };
+    let mut closed = open.clone();
+    closed.close_to_others();
+    match LocalFile::At(to).restore(&closed).is_empty() && is_model {
+        true => require_all(LocalFile::At(to).restore(&open)),
+        false => Ok(()),
     }
-    fs::set_permissions(
-        to,
-        fs::Permissions::from_mode(original.mode() | libc::S_IRWXU),
-    )
-}
-
-/// An ACL that is inherited from the directory would admit users whom the original keeps out.
-fn remove_acls(path: &Path) -> io::Result<()> {
-    for name in xattr_names(path)? {
-        if name == ACCESS_ACL || name == DEFAULT_ACL {
-            rustix::fs::lremovexattr(path, &name[..])?;
-        }
-    }
-    Ok(())
 }
 
 pub(super) fn accessed(of: &Metadata) -> Timespec {
@@ -132,7 +131,7 @@ pub(super) fn xattr_list(path: &Path) -> io::Result<Vec<u8>> {
     Ok(list)
 }
 
-/// Returns the names of the extended attributes that a move keeps, in the order in which they can be set.
+/// Returns the names of the extended attributes that a move keeps.
 fn xattr_names(path: &Path) -> io::Result<Vec<Vec<u8>>> {
     let is_wanted = |name: &&[u8]| {
         !name.is_empty()
@@ -141,14 +140,11 @@ fn xattr_names(path: &Path) -> io::Result<Vec<Vec<u8>>> {
                 .iter()
                 .any(|prefix| name.starts_with(prefix.as_bytes()))
     };
-    let mut names: Vec<_> = xattr_list(path)?
+    Ok(xattr_list(path)?
         .split(|byte| *byte == 0)
         .filter(is_wanted)
         .map(<[u8]>::to_vec)
-        .collect();
-    // `user.*` must come before an ACL, which may take the right to set it away.
-    names.sort_unstable_by(|a, b| b.cmp(a));
-    Ok(names)
+        .collect())
 }
 
 pub(super) fn xattr(path: &Path, name: &[u8]) -> io::Result<Option<Vec<u8>>> {
@@ -159,23 +155,16 @@ pub(super) fn xattr(path: &Path, name: &[u8]) -> io::Result<Option<Vec<u8>>> {
     }
 }
 
+fn xattrs(path: &Path) -> io::Result<Xattrs> {
+    let with_value = |name: Vec<u8>| {
+        let value = xattr(path, &name)?.ok_or(Errno::NODATA)?;
+        Ok((name, value))
+    };
+    xattr_names(path)?.into_iter().map(with_value).collect()
+}
+
 pub(super) fn copy_xattrs(from: &Path, to: &Path) -> io::Result<()> {
-    for name in xattr_names(from)? {
-        let value = xattr(from, &name)?.ok_or(Errno::NODATA);
-        let set = value
-            .and_then(|value| rustix::fs::lsetxattr(to, &name[..], &value, XattrFlags::empty()));
-        set.map_err(|errno| {
-            let error = io::Error::from(errno);
-            io::Error::new(
-                error.kind(),
-                format!(
-                    "its attribute {} cannot be kept ({error})",
-                    name.escape_ascii()
-                ),
-            )
-        })?;
-    }
-    Ok(())
+    require_all(LocalFile::At(to).add_xattrs(&xattrs(from)?))
 }
 
 pub(super) fn compare_xattrs(from: &Path, copy: &Path) -> io::Result<XattrMatch> {

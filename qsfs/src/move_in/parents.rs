@@ -78,10 +78,8 @@ fn create_like(dir: &Path, models: &[&Path]) -> io::Result<()> {
         is_strictest &= !attributes::is_more_open(other, &other.metadata()?, innermost)?;
     }
     DirBuilder::new().mode(0o700).create(dir)?;
-    // The directory remains closed if this user cannot give it away, or if no single model has all restrictions.
-    if attributes::copy_owner(&original, dir).is_ok() && is_strictest {
-        attributes::copy_access(innermost, &original, dir)?;
-    }
+    // The directory remains closed if no single model has all restrictions.
+    attributes::copy_access(innermost, &original, dir, is_strictest)?;
     notice(&printable(&format!(
         "{} is created as a private directory, because {} is private",
         dir.display(),

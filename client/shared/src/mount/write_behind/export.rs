@@ -11,15 +11,15 @@ mod tests;
 use super::frames::Finding;
 use super::queue::{Queue, remove_dir};
 use names::TreeNames;
+use qsfs_fs::internal::{LocalAttributes, LocalFile};
 use qsfs_fs::namespace::{Action, Attributes, Ino, Namespace, Operation, Time};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
-use std::fs::{self, File, FileTimes, Permissions};
+use std::fs::{self, File};
 use std::io::{self, Read, Seek, SeekFrom};
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::{FileExt, PermissionsExt, lchown, symlink};
+use std::os::unix::fs::{FileExt, symlink};
 use std::path::{Path, PathBuf};
-use std::time::{Duration, UNIX_EPOCH};
 
 /// Ends the name of an exported file that lacks some of its bytes.
 pub const INCOMPLETE_SUFFIX: &str = ".qsfs-incomplete";
@@ -101,36 +101,21 @@ impl Inode {
 
     /// Sets what can be set. The user may not be root, and the filesystem may keep no owners.
     fn set_attributes(&self, path: &Path, may_set_ids: bool) {
-        let has_owner = lchown(path, self.owner.0, self.owner.1).is_ok();
-        let Some(Ok(file)) = (self.kind() != libc::S_IFLNK).then(|| File::open(path)) else {
-            return;
-        };
-        let system_time = |time: Time| {
-            let since_epoch = Duration::from_secs(time.seconds.unsigned_abs());
-            let whole = match time.seconds < 0 {
-                true => UNIX_EPOCH.checked_sub(since_epoch),
-                false => UNIX_EPOCH.checked_add(since_epoch),
-            };
-            whole?.checked_add(Duration::from_nanos(time.nanos.into()))
-        };
-        if let Some(mtime) = self.mtime.and_then(system_time) {
-            let atime = self.atime.and_then(system_time).unwrap_or(mtime);
-            let _ = file.set_times(FileTimes::new().set_modified(mtime).set_accessed(atime));
+        let mut mode = self.mode.unwrap_or(libc::S_IFREG | 0o600);
+        if !may_set_ids {
+            mode &= !(libc::S_ISUID | libc::S_ISGID);
         }
-        if let Some(mode) = self.mode {
-            let kept = if has_owner && may_set_ids {
-                0o7777
-            } else {
-                0o1777
-            };
-            // The user must be able to discard the files.
-            let added = if self.kind() == libc::S_IFDIR {
-                0o700
-            } else {
-                0
-            };
-            let _ = file.set_permissions(Permissions::from_mode(mode & kept | added));
+        // The user must be able to discard the files.
+        if self.kind() == libc::S_IFDIR {
+            mode |= 0o700;
         }
+        LocalFile::At(path).restore(&LocalAttributes {
+            mode,
+            uid: self.owner.0,
+            gid: self.owner.1,
+            xattrs: Vec::new(),
+            times: self.mtime.map(|mtime| (self.atime.unwrap_or(mtime), mtime)),
+        });
     }
 }
 
