@@ -6,6 +6,7 @@
 //! ```
 
 pub(crate) mod find;
+mod former_keys;
 pub(crate) mod label;
 mod mirror;
 
@@ -16,14 +17,14 @@ use find::FoundBackend;
 use mirror::{ChosenMirrorState, GivenMirror};
 use qsfs_admin::history::{InvalidTime, StateName};
 use qsfs_metad::label::ClusterLabel;
-use qsfs_mirror::internal::MirrorAddress;
+use qsfs_mirror::internal::{MirrorAddress, StateFile};
 use qsfs_proto::ErrorKind;
 use qsfs_proto::api::{Backend, RetainedState};
 use qsfs_proto::clock::format_utc;
 use qsfs_proto::units::counted;
 use qsfs_recovery::internal::{
-    CompleteState, DiskError, DiskVolume, LabelFacts, MirrorSet, OutsideCopies, PieceIndex,
-    VolumeDisks, VolumeMirror, WantedState, escaped,
+    CompleteState, DiskError, DiskVolume, LabelFacts, ListedState, MirrorSet, OutsideCopies,
+    PieceIndex, VolumeDisks, VolumeMirror, WantedState, escaped,
 };
 use qsfs_volume::kit::RecoveryKit;
 use qsfs_zstor::id::{DatafileId, Epoch, VolumeName};
@@ -31,6 +32,8 @@ use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::sync::{Mutex, PoisonError};
 use tokio::task::block_in_place;
+
+pub(crate) use former_keys::FormerKeys;
 
 /// The prefix of a state that is named after its newest journal.
 const JOURNAL_PREFIX: &str = "journal-";
@@ -122,6 +125,18 @@ impl GivenDisks {
             missing,
             mirrors,
         })
+    }
+
+    /// Lets the retired keys of the kit open data, if the user trusts them or asks for an earlier state.
+    pub(crate) fn choose_keys(&mut self, former: FormerKeys, state: Option<DiskState>) {
+        if former.trust_former_keys || state.is_some() {
+            self.kit.key = self.kit.key.for_earlier_states();
+        }
+    }
+
+    /// Forgets the backends that were found beside the mirrors.
+    pub(crate) fn leave_out_disks(&mut self) {
+        (self.backends, self.label, self.missing) = (Vec::new(), None, Vec::new());
     }
 
     pub(crate) const fn mirror_count(&self) -> usize {
@@ -307,6 +322,32 @@ impl OpenDisks {
             is_incomplete: None,
         };
         Ok(self.retained_states().await?.iter().map(known).collect())
+    }
+
+    /// Lists the datafiles of the newest state of any mirror, or of an earlier one.
+    pub(crate) async fn list_mirror_state(
+        &self,
+        state: Option<DiskState>,
+    ) -> anyhow::Result<(ListedState, StateFile)> {
+        mirror::list_state(&self.mirrors, state).await
+    }
+
+    /// Returns the name of the mirror's state that a note of [`Self::mirror_state`] means, if it is still there.
+    pub(crate) async fn find_noted(&self, note: &str) -> Option<DiskState> {
+        if !self.given.has_only_mirrors() {
+            return None;
+        }
+        for (at, mirror) in self.mirrors.iter().enumerate() {
+            let states = mirror.states().await.unwrap_or_default();
+            if let Some(file) = states.iter().find(|file| file.to_string() == note) {
+                // Only the numbers of the first mirror name states.
+                return Some(DiskState::Retained(match at {
+                    0 => StateName::Number(file.number),
+                    _ => StateName::Time(file.time_ms),
+                }));
+            }
+        }
+        None
     }
 
     /// Returns the state of a mirror that was opened last.

@@ -32,6 +32,9 @@ pub(crate) struct DrillArguments {
         conflicts_with = "schedule"
     )]
     from: Vec<PathBuf>,
+    /// File with the key and the server of the bucket, as for `qsfs mirror` [default: the variables of AWS]
+    #[arg(long, value_name = "FILE", requires = "from")]
+    credentials: Option<PathBuf>,
     /// Number of random files of which up to 1 MiB is read
     #[arg(long, value_name = "N", default_value_t = 100)]
     sample: usize,

@@ -5,7 +5,8 @@ mod list;
 
 use crate::disks::find::{FoundBackend, check_outside};
 use crate::disks::{
-    DiskState, GivenDisks, OpenDisks, describe_complete, describe_damage, failure, state_name,
+    DiskState, FormerKeys, GivenDisks, OpenDisks, describe_complete, describe_damage, failure,
+    state_name,
 };
 use crate::exit::CommandError;
 use crate::output::{print, print_json};
@@ -47,6 +48,8 @@ pub(crate) struct ExtractArguments {
     /// Take an earlier state instead of the newest one: a time (UTC), a name from --list, or before-takeover
     #[arg(long, value_name = "STATE")]
     state: Option<DiskState>,
+    #[command(flatten)]
+    former_keys: FormerKeys,
     /// Print JSON
     #[arg(long)]
     json: bool,
@@ -83,19 +86,46 @@ impl ExtractArguments {
 
 pub(crate) async fn run(arguments: ExtractArguments) -> anyhow::Result<()> {
     arguments.check_paths()?;
-    let given = GivenDisks::find(
+    let mut given = GivenDisks::find(
         &arguments.kit,
         &arguments.from,
         arguments.credentials.as_deref(),
     )?;
+    given.choose_keys(arguments.former_keys, arguments.state);
+    let kit = given.kit.clone();
+    let ended = Box::pin(run_with(&arguments, given)).await;
+    ended.map_err(|error| FormerKeys::advise(&kit, error))
+}
+
+/// Opens the wanted state. Without `--state`, an interrupted extraction continues the state that it has begun.
+async fn open_state(
+    arguments: &ExtractArguments,
+    disks: &OpenDisks,
+    dir: &mut ExtractDir,
+) -> anyhow::Result<DiskVolume> {
+    let mut state = arguments.state;
+    if let (None, Some(begun)) = (state, dir.begun_state()) {
+        state = disks.find_noted(&begun).await;
+        arguments.say(match state {
+            Some(_) => "continuing the state that an earlier run has begun\n",
+            None => "",
+        })?;
+    }
+    let volume = disks.open_state(state, false).await?;
+    let chosen = disks.mirror_state().map(|chosen| chosen.file.to_string());
+    dir.choose_state(chosen.unwrap_or_default());
+    Ok(volume)
+}
+
+async fn run_with(arguments: &ExtractArguments, given: GivenDisks) -> anyhow::Result<()> {
     arguments.say(&given.overview()?)?;
     let Some(target) = &arguments.to else {
-        return list::run(&arguments, given).await;
+        return list::run(arguments, given).await;
     };
     check_outside(target, &given.backends)?;
-    let dir = ExtractDir::open(target).map_err(failure)?;
+    let mut dir = ExtractDir::open(target).map_err(failure)?;
     let disks = given.open(&dir.scratch())?;
-    let volume = disks.open_state(arguments.state, false).await?;
+    let volume = open_state(arguments, &disks, &mut dir).await?;
     arguments.say(&disks.describe(&volume))?;
     let state = state_json(&disks, &volume);
     let loss = volume.remarks.iter().find(|one| one.is_loss()).cloned();
@@ -136,7 +166,13 @@ fn copy(
         ExtractProgress::Copied(bytes) => copying.inc(bytes),
         ExtractProgress::SearchBegins => copying.set_message("looking for a complete state"),
     };
-    let copied = extract(volume, paths, &dir, &Handle::current(), &show);
+    let copied = extract(
+        (disks.given.kit.volume_id, volume),
+        paths,
+        &dir,
+        &Handle::current(),
+        &show,
+    );
     planning.finish_and_clear();
     copying.finish_and_clear();
     let damage = disks.index().map(describe_damage).unwrap_or_default();
@@ -171,10 +207,7 @@ fn summary(report: &ExtractReport, target: &Path) -> String {
         escaped(target)
     );
     if report.known > 0 {
-        text += &format!(
-            "; it had {} with the right size and time",
-            counted(report.known, "more file")
-        );
+        text += &format!("; it had {} already", counted(report.known, "more file"));
     }
     text.push('\n');
     if report.from_complete_state > 0 {
@@ -186,6 +219,35 @@ fn summary(report: &ExtractReport, target: &Path) -> String {
             "note: the target is incomplete, and {} says why\n",
             escaped(list)
         );
+    }
+    text + &notes(report)
+}
+
+/// Says in which ways the target differs from the volume although nothing has failed.
+fn notes(report: &ExtractReport) -> String {
+    let mut text = String::new();
+    if report.other_files > 0 {
+        text += &format!(
+            "note: the target also has {} that this state does not have; a directory counts as one\n",
+            counted(report.other_files, "file")
+        );
+    }
+    if report.kept_directories > 0 {
+        text += &format!(
+            "note: {} of the target's own directories kept their owner and permissions, which differ from those in \
+             the volume\n",
+            report.kept_directories
+        );
+    }
+    if report.closed > 0 {
+        text += &format!(
+            "note: {} files and directories have permissions only for their owner, because a directory of the target \
+             admits users whom the volume keeps out\n",
+            report.closed
+        );
+    }
+    if report.has_no_permissions {
+        text += "note: this filesystem has no permissions, so whoever can reach the target can read all files\n";
     }
     if report.without_owner > 0 {
         text += &format!(
@@ -262,10 +324,17 @@ fn verdict(
              and with a new directory for --to"
         );
         (ErrorKind::DataUnavailable, text)
+    } else if report.unsupported == report.problem_count {
+        let text = format!(
+            "the contents of all files have arrived, but {list} lists {} that the target cannot hold as the volume \
+             has them. Repeating the command changes nothing",
+            counted(report.problem_count, "name")
+        );
+        (ErrorKind::FindingsRemain, text)
     } else {
         let files = counted(report.problem_count, "file");
         let text = format!(
-            "{list} lists {files} that could not be written as in the volume. No existing file is replaced, so \
+            "{list} lists {files} in which the target differs from this state. No existing file is replaced or removed, so \
              another state of the volume needs a new directory for --to"
         );
         (ErrorKind::FindingsRemain, text)
@@ -317,6 +386,10 @@ fn report_json(mut shown: Value, report: &ExtractReport) -> Value {
         ("problem_count", report.problem_count),
         ("without_owner", report.without_owner),
         ("without_attributes", report.without_attributes),
+        ("unsupported_files", report.unsupported),
+        ("other_files", report.other_files),
+        ("kept_directories", report.kept_directories),
+        ("closed_files", report.closed),
     ] {
         shown[name] = count.into();
     }

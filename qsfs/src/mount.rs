@@ -86,6 +86,10 @@ pub(crate) struct MountArguments {
     /// File with the key and the server of the bucket, as for `qsfs mirror` [default: the variables of AWS]
     #[arg(long, value_name = "FILE", requires = "from")]
     credentials: Option<PathBuf>,
+    /// With --from: also accept data with the keys that `qsfs key reencrypt` has retired, although their holders can
+    /// forge it
+    #[arg(long, requires = "from")]
+    trust_former_keys: bool,
     /// With --from: fail if the disks lack a part of the volume
     #[arg(long, hide = true, requires = "from")]
     require_complete: bool,

@@ -93,8 +93,8 @@ pub enum DiskError {
     Busy(PathBuf),
     /// The target has no state of the volume.
     #[error(
-        "the mirror has no complete state of the volume of this kit; check the target and the kit, or let the first \
-         copy end"
+        "the mirror has no complete state of the volume of this kit; check the kit and the target, which \
+         includes the prefix in a bucket, or let the first copy end"
     )]
     EmptyMirror,
     /// The first journal of a state of a mirror is lost.

@@ -91,7 +91,7 @@ impl ForkReader {
             client: context.client_with(LiveIdentity::from(&identity), own, Timing::default())?,
             identity,
             volume: kit.volume_id,
-            key: kit.key.clone(),
+            key: kit.key.for_earlier_states(),
         })
     }
 

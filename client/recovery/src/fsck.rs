@@ -111,7 +111,7 @@ pub async fn check_in_detail(
     let bad = checker.run(&mut report, &mut progress).await?;
     // The fetcher of the session is not used, because it would report bad shards and so start a repair.
     let clients = checker.clients().await?;
-    let key = context.key.lock().clone();
+    let key = context.key.lock().for_earlier_states();
     let stored_crc = async |extent: DataExtent| {
         if extent.datafile > COUNTED_ID_MAX {
             return None;

@@ -3,6 +3,7 @@
 pub use crate::disks::complete::CompleteState;
 pub use crate::disks::index::{DiskDamage, PieceIndex};
 pub use crate::disks::mirror::VolumeMirror;
+pub use crate::disks::mirror::listed::ListedState;
 pub use crate::disks::mirror::set::MirrorSet;
 pub use crate::disks::remark::StateRemark;
 pub use crate::disks::state::{LabelFacts, WantedState};
@@ -19,6 +20,7 @@ pub use crate::fsck::outcome::FsckOutcome;
 pub use crate::fsck::progress::FsckProgress;
 pub use crate::fsck::snapshots::UnreadableVersions;
 pub use crate::local_file::publish;
+pub use crate::restore::from_mirror::{MissingDatafiles, RecoveredDatafiles};
 pub use crate::restore::{DatafileRestorer, OutsideCopies, RestoreError, RestoreReport};
 pub use crate::salvage::meta_file::UnusableMeta;
 pub use crate::scratch_table::{ScratchError, ScratchTable};

@@ -7,12 +7,14 @@
 //! No record changes its contents, so snapshots and retained states are healed too. No session is needed, because the
 //! lost datafile may be a journal.
 
+pub(crate) mod from_mirror;
 mod object;
 
 use crate::disks::index::PieceIndex;
 use crate::disks::mirror::set::MirrorSet;
 use crate::scratch_table::ScratchError;
 use futures::stream::{self, StreamExt};
+use object::WantedObject;
 use qsfs_link::Class;
 use qsfs_mirror::internal::MirrorError;
 use qsfs_proto::api::{MetadError, Mutation, ShardReport};
@@ -63,6 +65,15 @@ pub enum RestoreError {
         "it has no record; with --accept-loss, the writer stores anew what the sources have of it"
     )]
     NoRecord,
+    /// A recovery cannot do without this journal or checkpoint.
+    #[error(
+        "the journal {0} is damaged in every copy, so this state cannot become a volume. Give another mirror too, or an \
+         earlier state with --state; `qsfs extract` gets what is left of this one"
+    )]
+    NoJournal(DatafileId),
+    /// Only a retired key opens the object.
+    #[error("datafile {0} has a retired key")]
+    RetiredKey(DatafileId),
     /// No shard is lost for good.
     #[error(
         "its shards are on backends that are only down; bring them back, or run `qsfs backend give-up`"
@@ -94,7 +105,10 @@ pub enum RestoreError {
 impl RestoreError {
     /// Whether the sources have given all that they have.
     const fn is_final(&self) -> bool {
-        matches!(self, Self::NoCopy | Self::NoChunk | Self::OtherHashes)
+        matches!(
+            self,
+            Self::NoCopy | Self::NoChunk | Self::OtherHashes | Self::RetiredKey(_)
+        )
     }
 
     /// Whether the next datafile will probably fail in the same way, perhaps after minutes.
@@ -104,6 +118,8 @@ impl RestoreError {
             | Self::NoChunk
             | Self::OtherHashes
             | Self::NoRecord
+            | Self::NoJournal(_)
+            | Self::RetiredKey(_)
             | Self::BackendsDown
             | Self::Record(_)
             | Self::Store(StoreAgainError::NoBackend | StoreAgainError::UnknownHashes) => false,
@@ -222,7 +238,7 @@ impl<'a> DatafileRestorer<'a> {
                 if path.exists() {
                     continue;
                 }
-                match object::gather(&self.copies, &self.clients, DatafileId(id), None).await {
+                match object::gather(&self.copies, WantedObject::Unrecorded(DatafileId(id))).await {
                     Ok(versions) => versions[0].save(&path).map_err(TransferError::Spool)?,
                     Err(error) if error.is_final() => reason = error,
                     Err(error) => return Err(error),
@@ -303,7 +319,7 @@ impl<'a> DatafileRestorer<'a> {
 
     async fn reproduce(&self, record: &EncodingRecord) -> Result<ReproducedStripe, RestoreError> {
         let versions =
-            object::gather(&self.copies, &self.clients, record.datafile, Some(record)).await?;
+            object::gather(&self.copies, WantedObject::Recorded(record, &self.clients)).await?;
         let rest = self
             .copies
             .rests

@@ -149,6 +149,27 @@ fn is_mirror(dir: &Path) -> bool {
         .all(|name| dir.join(name).is_dir())
 }
 
+/// Fails if a source of `qsfs recover --from-backends` is a bucket, or has a mirror instead of backends.
+pub(crate) fn refuse_mirror(given: &Path) -> anyhow::Result<()> {
+    let children = |dir: &Path| {
+        let entries = fs::read_dir(dir).into_iter().flatten().flatten();
+        Vec::from_iter(entries.take(DIRECTORIES_MAX).map(|entry| entry.path()))
+    };
+    let has_mirror =
+        |dir: &Path| is_mirror(dir) || children(dir).iter().any(|child| is_mirror(child));
+    let is_bucket = given.to_string_lossy().to_lowercase().starts_with("s3://");
+    if is_bucket
+        || (below(given)?.is_empty()
+            && (has_mirror(given) || children(given).iter().any(|dir| has_mirror(dir))))
+    {
+        bail!(
+            "{0} has a mirror, and no disk of a cluster; `qsfs recover mirror {0} --kit FILE` brings its volume back",
+            given.display()
+        );
+    }
+    Ok(())
+}
+
 /// Adds the backends whose directories are not in the list yet.
 pub(crate) fn add_new(all: &mut Vec<FoundBackend>, found: Vec<FoundBackend>) {
     for backend in found {

@@ -10,7 +10,7 @@ use qsfs_mirror::internal::{Mirror, MirrorAddress, MirrorPlace, StateFile};
 use qsfs_proto::ErrorKind;
 use qsfs_proto::clock::format_utc;
 use qsfs_recovery::internal::{
-    DiskError, DiskVolume, MirrorSet, StateRemark, VolumeMirror, WantedState,
+    DiskError, DiskVolume, ListedState, MirrorSet, StateRemark, VolumeMirror, WantedState,
 };
 use qsfs_volume::kit::RecoveryKit;
 use std::cmp::Reverse;
@@ -46,12 +46,12 @@ pub(super) fn open_all(given: &[GivenMirror], kit: &RecoveryKit) -> anyhow::Resu
     Ok(set)
 }
 
-/// Opens the newest state of any mirror, or an earlier one. Numbers are those of the first mirror.
-pub(super) async fn open_state(
+/// Returns the position of each mirror that has the wanted state, with its states up to that one. The mirror with the
+/// newest state comes first, and there is at least one. Numbers are those of the first given mirror.
+async fn candidates(
     mirrors: &[VolumeMirror],
     wanted: Option<DiskState>,
-    hide_snapshots: bool,
-) -> anyhow::Result<(DiskVolume, ChosenMirrorState)> {
+) -> anyhow::Result<Vec<(usize, Vec<StateFile>)>> {
     let is_number = matches!(wanted, Some(DiskState::Retained(StateName::Number(_))));
     let asked = if is_number { &mirrors[..1] } else { mirrors };
     let mut candidates = Vec::new();
@@ -70,9 +70,40 @@ pub(super) async fn open_state(
             Err(error) => refusal = refusal.or(Some(error)),
         }
     }
+    if candidates.is_empty() {
+        return Err(refusal.unwrap_or_else(|| failure(DiskError::EmptyMirror)));
+    }
     candidates.sort();
+    Ok(candidates
+        .into_iter()
+        .map(|(_, at, states)| (at, states))
+        .collect())
+}
+
+/// Lists the datafiles of the newest state of any mirror, or of an earlier one.
+pub(super) async fn list_state(
+    mirrors: &[VolumeMirror],
+    wanted: Option<DiskState>,
+) -> anyhow::Result<(ListedState, StateFile)> {
+    let (mirror, mut states) = candidates(mirrors, wanted).await?.swap_remove(0);
+    let file = cut_after(&mut states, None)?;
+    match Box::pin(mirrors[mirror].list_state(file)).await {
+        Err(error) if error.kind() == ErrorKind::DataUnavailable => {
+            let text = format!("{error}; give an earlier state with --state");
+            Err(CommandError::new(error.kind(), text).into())
+        }
+        listed => Ok((listed.map_err(failure)?, file)),
+    }
+}
+
+/// Opens the newest state of any mirror, or an earlier one.
+pub(super) async fn open_state(
+    mirrors: &[VolumeMirror],
+    wanted: Option<DiskState>,
+    hide_snapshots: bool,
+) -> anyhow::Result<(DiskVolume, ChosenMirrorState)> {
     let mut lost: Option<DiskError> = None;
-    for (_, mirror, states) in candidates {
+    for (mirror, states) in candidates(mirrors, wanted).await? {
         match Box::pin(mirrors[mirror].open_state(&states, hide_snapshots)).await {
             Ok((mut volume, file)) => {
                 volume
@@ -84,10 +115,7 @@ pub(super) async fn open_state(
             Err(error) => return Err(failure(error)),
         }
     }
-    Err(lost
-        .map(failure)
-        .or(refusal)
-        .unwrap_or_else(|| failure(DiskError::EmptyMirror)))
+    Err(failure(lost.unwrap_or(DiskError::EmptyMirror)))
 }
 
 /// Lists the states of a mirror, the oldest first.

@@ -15,7 +15,8 @@ pub(super) async fn rehearse(
 ) -> anyhow::Result<DrillResult> {
     let volume = &arguments.volume;
     let kit = volume.kit.as_deref().context("--from needs --kit")?;
-    let scratch = TemporaryDir::for_disks(None, &GivenDisks::find(kit, &arguments.from, None)?)?;
+    let given = GivenDisks::find(kit, &arguments.from, arguments.credentials.as_deref())?;
+    let scratch = TemporaryDir::for_disks(None, &given)?;
     let (source, live) = match volume.state {
         Some(state) => (format!("{}@{state}", volume.volume), None),
         None => {
@@ -29,6 +30,9 @@ pub(super) async fn rehearse(
         command.args(volume.state.map(|_| "-oretained"));
         for disk in &arguments.from {
             command.arg("--from").arg(disk);
+        }
+        if let Some(file) = &arguments.credentials {
+            command.arg("--credentials").arg(file);
         }
         let state_dir = scratch.path().join("state");
         KitMount::spawn(command, &scratch.path().join(MOUNT_POINT), kit, &state_dir).await

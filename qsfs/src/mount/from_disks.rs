@@ -3,7 +3,7 @@
 
 use super::{MountArguments, parsed_options};
 use crate::daemon::{self, StartReport};
-use crate::disks::{DiskState, GivenDisks, OpenDisks, describe_complete, failure};
+use crate::disks::{DiskState, FormerKeys, GivenDisks, OpenDisks, describe_complete, failure};
 use crate::exit::{self, CommandError};
 use crate::scratch::TemporaryDir;
 use crate::{progress, shutdown_signals};
@@ -86,6 +86,7 @@ async fn start_in_background(
     if let Some(file) = std::env::var_os(SHARED_CREDENTIALS).filter(|file| !file.is_empty()) {
         command.env(SHARED_CREDENTIALS, std::path::absolute(file)?);
     }
+    command.args(arguments.trust_former_keys.then_some("--trust-former-keys"));
     if !arguments.options.is_empty() {
         command.args(["-o", &arguments.options.join(",")]);
     }
@@ -119,7 +120,17 @@ fn detach_from_terminal(log: &Path) {
 async fn serve(arguments: &MountArguments) -> anyhow::Result<()> {
     let mount_point = check_mount_point(&arguments.dir)?.path;
     let kit = arguments.kit.as_deref().context("--from needs --kit")?;
-    let given = GivenDisks::find(kit, &arguments.from, arguments.credentials.as_deref())?;
+    let mut given = GivenDisks::find(kit, &arguments.from, arguments.credentials.as_deref())?;
+    let former = FormerKeys {
+        trust_former_keys: arguments.trust_former_keys,
+    };
+    // Without this option, the name may be that of a snapshot of the present.
+    let state = arguments
+        .source
+        .snapshot
+        .as_ref()
+        .filter(|_| parsed_options(arguments).retained);
+    given.choose_keys(former, state.and_then(|name| name.parse().ok()));
     let name = &arguments.source.volume;
     if !given.is_named(name) {
         let text = format!(
@@ -132,7 +143,8 @@ async fn serve(arguments: &MountArguments) -> anyhow::Result<()> {
     say(&given.overview()?);
     let scratch = TemporaryDir::for_disks(arguments.state_dir.as_deref(), &given)?;
     let disks = given.open(scratch.path())?;
-    let mut volume = open_source(arguments, &disks).await?;
+    let opened = open_source(arguments, &disks).await;
+    let mut volume = opened.map_err(|error| FormerKeys::advise(&disks.given.kit, error))?;
     say(&disks.describe(&volume));
     let spinner = progress::spinner("looking for incomplete files");
     volume.list_stored().await.map_err(failure)?;

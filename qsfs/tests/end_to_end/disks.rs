@@ -187,7 +187,7 @@ fn an_extraction_continues_after_a_kill_and_after_a_full_disk() {
         let compared = tree::compare(cluster.mount(), &cluster.base().join("small/out"));
         run("umount small");
         full.fails_naming(&["No space left", "the same command continues"]);
-        assert_has(&continued.ok().stdout, &["with the right size and time"]);
+        assert_has(&continued.ok().stdout, &["more files already"]);
         compared.unwrap();
     }
 }

@@ -1,15 +1,18 @@
 //! Carries out the steps of the plan in the order of the data. Other threads read ahead while this one writes.
 
+use super::compare::Comparisons;
 use super::fill_in::IncompleteFile;
-use super::plan::{CopyStep, FILLED, INCOMPLETE, PlannedFile, WINDOW_BYTES, numbered};
+use super::plan::{CopyStep, FILLED, INCOMPLETE, PlannedFile, StepAction, WINDOW_BYTES, numbered};
 use super::target::split;
 use super::work_dir::DataPosition;
+use super::written::WrittenPath;
 use super::{ExtractProgress, Extraction};
 use crate::disks::DiskError;
 use crate::disks::contents::DiskContents;
 use crate::disks::versions::ContentChange;
-use crate::local_file::{self, LocalFile, Xattrs, xattrs_of};
+use crate::local_file::{self, xattrs_of};
 use bytes::Bytes;
+use qsfs_fs::internal::{LocalAttributes, LocalFile};
 use qsfs_fs::namespace::{Attributes, Ino};
 use rustix::io::Errno;
 use std::collections::{HashMap, VecDeque};
@@ -112,6 +115,7 @@ impl Extraction<'_> {
             saved_at: Instant::now(),
         };
         let mut reading = VecDeque::new();
+        let mut comparisons = Comparisons::default();
         loop {
             while reading.len() < READ_AHEAD
                 && let Some(first) = steps.next()
@@ -144,7 +148,11 @@ impl Extraction<'_> {
             }
             let bytes = batch.iter().map(|(step, _)| step.bytes).sum();
             for (step, runs) in batch {
-                if let Err(error) = self.write_step(&mut open, step, &runs) {
+                let done = match step.action {
+                    StepAction::Write => self.write_step(&mut open, step, &runs),
+                    StepAction::Compare => self.compare_step(&mut comparisons, &step, &runs),
+                };
+                if let Err(error) = done {
                     // The next run need not repeat these files. The first error is the one to report.
                     let _ = self.name_finished(&mut open);
                     return Err(error);
@@ -215,8 +223,8 @@ impl Extraction<'_> {
         }
     }
 
-    /// Returns the extended attributes from the state that the other attributes of a file are from.
-    pub(super) fn xattrs(&self, file: &PlannedFile) -> Result<Xattrs, DiskError> {
+    /// Returns the attributes that a file gets. The extended ones are from the same state as the others.
+    pub(super) fn file_attributes(&self, file: &PlannedFile) -> Result<LocalAttributes, DiskError> {
         let (volume, ino) = match file.earlier {
             Some((ino, ContentChange::Changed)) => (self.source().0, ino),
             _ => (self.volume, file.attributes.ino),
@@ -225,7 +233,12 @@ impl Extraction<'_> {
             ino,
             ..file.attributes
         };
-        Ok(xattrs_of(&volume.filesystem, &attributes)?)
+        let mut wanted =
+            LocalAttributes::of(&attributes, xattrs_of(&volume.filesystem, &attributes)?);
+        if file.is_closed {
+            wanted.close_to_others();
+        }
+        Ok(wanted)
     }
 
     /// Gives a part its size and its attributes. `has_size` says that its last byte was just written.
@@ -238,13 +251,17 @@ impl Extraction<'_> {
         let filesystem = &self.volume.filesystem;
         let attributes = &file.attributes;
         let part = self.parts.path(attributes.ino);
-        let xattrs = self.xattrs(&file)?;
+        let mut wanted = self.file_attributes(&file)?;
         let fault = open.faults.remove(&attributes.ino);
         let missing_bytes = match fault {
             Some(PartFault::Missing(bytes)) => bytes,
             _ => 0,
         };
-        let by_path = |()| LocalFile::At(&part).set_attributes(attributes, &xattrs);
+        if missing_bytes > 0 {
+            // Nobody should run a program that has holes.
+            wanted.mode &= !0o7111;
+        }
+        let by_path = |()| LocalFile::At(&part).restore(&wanted);
         let lacking = match (fault, attributes.kind()) {
             (Some(PartFault::Refused(errno)), _) => Err(errno),
             (_, libc::S_IFREG) => self.open_part(open, attributes.ino).and_then(|part| {
@@ -252,12 +269,7 @@ impl Extraction<'_> {
                 if !has_size && (missing_bytes == 0 || missing_bytes < attributes.allocated) {
                     rustix::fs::ftruncate(part, attributes.size)?;
                 }
-                let mut attributes = *attributes;
-                if missing_bytes > 0 {
-                    // Nobody should run a program that has holes.
-                    attributes.mode &= !0o7111;
-                }
-                Ok(LocalFile::Open(part.as_fd()).set_attributes(&attributes, &xattrs))
+                Ok(LocalFile::Open(part.as_fd()).restore(&wanted))
             }),
             (_, libc::S_IFLNK) => {
                 let target = filesystem.readlink(attributes.ino)?;
@@ -281,6 +293,8 @@ impl Extraction<'_> {
 
     /// Syncs the parts, and moves the finished ones to their places.
     fn name_finished(&mut self, open: &mut OpenParts) -> Result<(), DiskError> {
+        // Some filesystems in FUSE cannot rename or remove a file that is open.
+        open.last = None;
         self.parts.sync()?;
         for (file, missing_bytes) in std::mem::take(&mut open.finished) {
             let part = self.parts.path(file.attributes.ino);
@@ -289,7 +303,7 @@ impl Extraction<'_> {
                 _ => self.name_incomplete(&part, &file, missing_bytes)?,
             }
         }
-        Ok(())
+        self.written.flush()
     }
 
     /// Moves a part to a path in the target. Returns false if that has failed, and was reported.
@@ -311,7 +325,11 @@ impl Extraction<'_> {
         file: &PlannedFile,
     ) -> Result<(), DiskError> {
         let path = file.path.path();
-        if file.has_incomplete && self.target.has_copy_of(path, &file.attributes, part) {
+        if file.has_incomplete
+            && self
+                .target
+                .has_copy_of(path, &file.attributes, File::open(part))
+        {
             let _ = fs::remove_file(part);
             self.reporter.report.known += 1;
         } else if self.move_part(part, path)? {
@@ -321,6 +339,9 @@ impl Extraction<'_> {
             }
         } else {
             return Ok(());
+        }
+        if file.outdated().is_none() {
+            self.written.add(WrittenPath::File(path));
         }
         if file.earlier.is_some() {
             self.plan

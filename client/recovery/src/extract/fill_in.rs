@@ -3,7 +3,7 @@
 //! This is a second run of the copy, with other steps and another source. It begins when all that can be read of the
 //! newest state is in the target, so it can only add to that.
 
-use super::plan::{FILLED, INCOMPLETE, PlanCounts, PlannedFile, numbered};
+use super::plan::{FILLED, INCOMPLETE, PlanCounts, PlannedFile, StepAction, numbered};
 use super::report::FileFault;
 use super::work_dir::{ExtractDir, Parts};
 use super::{ExtractProgress, Extraction};
@@ -67,7 +67,7 @@ impl Extraction<'_> {
             }
             file.earlier = Some((then.ino, change));
             file.has_incomplete = true;
-            self.add_steps(file, &mut counts)?;
+            self.add_steps(file, StepAction::Write, &mut counts)?;
         }
         (self.progress)(ExtractProgress::CopyBegins(counts.bytes));
         self.copy_all(runtime)

@@ -1,14 +1,16 @@
-//! What follows the copy: further hard links, the attributes of the directories, and the list of what is missing.
+//! What follows the copy: further hard links, and the list of what is missing.
 
 use super::Extraction;
 use super::copy::errno_of;
-use super::plan::{DIRECTORIES, LINKS, PlannedDirectory, PlannedFile, PlannedLink};
+use super::directories::DirectoryOrigin;
+use super::other_files::STATE_XATTR;
+use super::plan::{LINKS, PlannedDirectory, PlannedFile, PlannedLink, UNCONFIRMED, numbered};
 use super::report::{ExtractReport, FileFault, Reporter};
 use super::target::{Existing, Target};
-use super::work_dir::ExtractDir;
+use super::work_dir::{ExtractDir, KeptWork, sync_filesystem};
+use super::written::WrittenPath;
 use crate::disks::DiskError;
-use crate::local_file::{LocalFile, Xattrs, xattrs_of};
-use qsfs_fs::namespace::{Attributes, Ino};
+use qsfs_fs::internal::{LocalAttributes, LocalFile};
 use rustix::io::Errno;
 use std::fs::{self, File};
 use std::io;
@@ -27,7 +29,7 @@ impl Extraction<'_> {
                 file.earlier = filled.earlier;
             }
             let path = file.path.path();
-            let existing = self.target.existing(path, &file.attributes);
+            let existing = self.existing(&file)?;
             if existing == Ok(Existing::Other) {
                 self.reporter.problem(path, FileFault::Taken)?;
                 continue;
@@ -35,39 +37,74 @@ impl Extraction<'_> {
             if let Some(fault) = file.outdated() {
                 self.reporter.problem(path, fault)?;
             }
-            if existing == Ok(Existing::Same) {
+            let is_known = file.attributes.kind() != libc::S_IFREG
+                || self.written.has(WrittenPath::File(path))?;
+            if existing == Ok(Existing::Same) && is_known {
                 self.reporter.report.known += 1;
                 continue;
             }
-            if self.target.existing(first.path(), &file.attributes) != Ok(Existing::Same) {
+            if self.target.existing(first.path(), &file.attributes) != Ok(Existing::Same)
+                || self
+                    .plan
+                    .get::<()>(&numbered(UNCONFIRMED, file.attributes.ino.0))?
+                    .is_some()
+            {
                 let fault = FileFault::LinkToIncomplete(first.path().to_owned());
                 self.reporter.problem(path, fault)?;
                 continue;
             }
-            match self.target.link(first.path(), path) {
-                Err(Errno::PERM | Errno::NOTSUP | Errno::NOSYS | Errno::MLINK)
-                    if file.attributes.kind() == libc::S_IFREG =>
-                {
-                    self.copy_instead_of_link(first.path(), &file)?;
-                }
-                linked => {
-                    let is_linked = self.reporter.check(path, linked)?.is_some();
-                    self.reporter.report.written += u64::from(is_linked);
-                }
+            match existing {
+                Ok(Existing::Same) => self.compare_link(first.path(), &file)?,
+                _ => self.link(first.path(), &file)?,
             }
         }
-        Ok(())
+        self.written.flush()
+    }
+
+    /// Checks a further name that the target has already.
+    fn compare_link(&mut self, first: &Path, file: &PlannedFile) -> Result<(), DiskError> {
+        let path = file.path.path();
+        let [one, other] = [first, path].map(|path| Some(self.target.stat(path).ok()??.st_ino));
+        let first = self.target.open_file(first).map_err(Into::into);
+        if (one.is_some() && one == other) || self.target.has_copy_of(path, &file.attributes, first)
+        {
+            self.reporter.report.known += 1;
+            return Ok(());
+        }
+        self.reporter.problem(path, FileFault::Taken)
+    }
+
+    fn link(&mut self, first: &Path, file: &PlannedFile) -> Result<(), DiskError> {
+        let (path, is_regular) = (file.path.path(), file.attributes.kind() == libc::S_IFREG);
+        let is_open = |found: rustix::fs::Stat| found.st_mode & 0o077 != 0;
+        // A link would have the rights of the first name.
+        if is_regular
+            && file.is_closed
+            && self.target.stat(first).ok().flatten().is_none_or(is_open)
+        {
+            return self.copy_instead_of_link(first, file);
+        }
+        match self.target.link(first, path) {
+            Err(Errno::PERM | Errno::NOTSUP | Errno::NOSYS | Errno::MLINK) if is_regular => {
+                self.copy_instead_of_link(first, file)
+            }
+            linked => {
+                let is_linked = self.reporter.check(path, linked)?.is_some();
+                self.reporter.report.written += u64::from(is_linked);
+                Ok(())
+            }
+        }
     }
 
     /// Serves filesystems without hard links, such as exFAT.
     fn copy_instead_of_link(&mut self, first: &Path, file: &PlannedFile) -> Result<(), DiskError> {
-        let xattrs = self.xattrs(file)?;
+        let wanted = self.file_attributes(file)?;
         let part = self.parts.path(file.attributes.ino);
         let copied = self.target.open_file(first).and_then(|mut from| {
             let mut copy = || -> io::Result<_> {
                 let mut to = File::create(&part)?;
                 io::copy(&mut from, &mut to)?;
-                let lacking = LocalFile::Open(to.as_fd()).set_attributes(&file.attributes, &xattrs);
+                let lacking = LocalFile::Open(to.as_fd()).restore(&wanted);
                 to.sync_all().map(|()| lacking)
             };
             copy().map_err(|error| errno_of(&error))
@@ -80,39 +117,11 @@ impl Extraction<'_> {
         self.name_complete(&part, file)
     }
 
-    /// Sets the attributes of the directories, children before their parents. This comes last, because adding a file
-    /// changes the times, and because other users must not enter a directory that root still writes to.
-    pub(super) fn finish_directories(&mut self) -> Result<(), DiskError> {
-        let plan = Arc::clone(&self.plan);
-        for row in plan.with_prefix::<PlannedDirectory>(&[DIRECTORIES]).rev() {
-            let (
-                _,
-                PlannedDirectory {
-                    path, attributes, ..
-                },
-            ) = row?;
-            let path = path.path();
-            if path.as_os_str().is_empty() {
-                continue;
-            }
-            let xattrs = match attributes.ino.is_snapshot_list() {
-                true => Xattrs::new(),
-                false => xattrs_of(&self.volume.filesystem, &attributes)?,
-            };
-            let dir = self.target.directory(path);
-            let lacking = dir.map(|dir| LocalFile::Open(dir).set_attributes(&attributes, &xattrs));
-            if let Some(lacking) = self.reporter.check(path, lacking)? {
-                self.reporter.lacking(path, lacking)?;
-            }
-        }
-        self.parts.sync()
-    }
-
-    pub(super) fn into_copied(self) -> Result<CopiedFiles, DiskError> {
-        let filesystem = &self.volume.filesystem;
-        let root = filesystem.getattr(Ino::ROOT)?;
+    pub(super) fn into_copied(self, root: &PlannedDirectory) -> Result<CopiedFiles, DiskError> {
+        let mut attributes = self.directory_attributes(root)?;
+        attributes.xattrs.retain(|(name, _)| name != STATE_XATTR);
         Ok(CopiedFiles {
-            root: (root, xattrs_of(filesystem, &root)?),
+            root: (root.origin == DirectoryOrigin::Own).then_some(attributes),
             target: self.target,
             reporter: self.reporter,
         })
@@ -123,23 +132,29 @@ impl Extraction<'_> {
 pub struct CopiedFiles {
     target: Target,
     reporter: Reporter,
-    /// The attributes of the root of the volume.
-    root: (Attributes, Xattrs),
+    /// The attributes of the root of the volume, if the target gets them.
+    root: Option<LocalAttributes>,
 }
 
 impl CopiedFiles {
-    /// Leaves the list of what is missing, and removes the work directory. A target that was there before the
-    /// extraction keeps its own attributes, because it may be a directory such as `/tmp`.
-    pub fn end(mut self, dir: ExtractDir) -> Result<ExtractReport, DiskError> {
+    /// Leaves the list of what is missing, and removes the work directory.
+    pub fn end(self, dir: ExtractDir) -> Result<ExtractReport, DiskError> {
         let path = dir.target().to_owned();
-        let is_new = dir.is_new_target();
-        self.reporter.end()?;
-        dir.remove()?;
-        if is_new {
-            LocalFile::Open(self.target.root()).set_attributes(&self.root.0, &self.root.1);
+        let report = self.reporter.end()?;
+        let has_note =
+            rustix::fs::fgetxattr(self.target.root(), STATE_XATTR, &mut [0; 64][..]).is_ok();
+        dir.end(if report.problem_count > report.unsupported {
+            KeptWork::Progress
+        } else if has_note || self.target.features.has_permissions {
+            KeptWork::Nothing
+        } else {
+            KeptWork::State
+        })?;
+        if let Some(attributes) = &self.root {
+            LocalFile::Open(self.target.root()).restore(attributes);
         }
-        let synced = rustix::fs::syncfs(self.target.root());
-        synced.map_err(DiskError::io("sync the filesystem of", &path))?;
-        Ok(self.reporter.report)
+        sync_filesystem(self.target.root())
+            .map_err(DiskError::io("sync the filesystem of", &path))?;
+        Ok(report)
     }
 }

@@ -15,11 +15,11 @@ use std::path::{Path, PathBuf};
 
 pub(super) const LIST_FILE: &str = "QSFS-INCOMPLETE.txt";
 
-const HEAD: &str = "This directory lacks a part of the volume. What is missing is listed below.\n\
+const HEAD: &str = "This directory is not exactly as the volume was. What is missing or different is listed below.\n\
     A file whose name ends in .qsfs-incomplete has zeros where its data is missing.\n\
     If you find more disks, run `qsfs extract` again with all of them. Give the same --to, unless a line says that\n\
     changes are missing or that a file is outdated. Then give a new directory, because an extraction never replaces\n\
-    or removes a file.\n\n";
+    or removes a file. If you will not extract again, you can remove this file and the directory .qsfs-extract.\n\n";
 const UNFINISHED: &str =
     "the extraction has not finished, so files are missing; repeat the command";
 
@@ -125,7 +125,7 @@ impl ListFile {
     }
 
     /// Puts this list into the target, and returns its path. Without any line, it removes the list of the target.
-    pub(super) fn publish(&mut self) -> Result<Option<PathBuf>, DiskError> {
+    pub(super) fn publish(mut self) -> Result<Option<PathBuf>, DiskError> {
         if !self.has_lines {
             return match fs::remove_file(&self.list) {
                 Err(error) if error.kind() != ErrorKind::NotFound => {
@@ -134,11 +134,14 @@ impl ListFile {
                 _ => Ok(None),
             };
         }
-        (self.file.flush())
-            .and_then(|()| self.file.get_ref().sync_data())
-            .and_then(|()| fs::rename(&self.draft, &self.list))
-            .map_err(DiskError::io("write", &self.list))?;
-        Ok(Some(self.list.clone()))
+        let synced = self
+            .file
+            .flush()
+            .and_then(|()| self.file.get_ref().sync_data());
+        drop(self.file);
+        let renamed = synced.and_then(|()| fs::rename(&self.draft, &self.list));
+        renamed.map_err(DiskError::io("write", &self.list))?;
+        Ok(Some(self.list))
     }
 }
 

@@ -1,19 +1,25 @@
 //! Walks the tree, makes its directories, and writes the plan. The plan is a table with these rows:
 //!
 //! ```text
+//! c | inode                                the path of an existing file that is compared instead of written
 //! d | number                               a directory; parents come before their children
 //! e | datafile | offset | inode | start    a step of the copy; the last step of a file also finishes it
 //! f | inode                                the first name of a file that may have several
 //! i | inode                                a file that the copy has left incomplete
 //! l | number                               a further name
+//! n | directory | name                     a name in the target, and the name in the volume that has got it
 //! o | datafile | offset | inode | start    a step of the copy from the complete state
+//! u | inode                                a file whose comparison has failed
 //! v | inode                                the version of a file that the target has got from the complete state
+//! w | hash                                 a path that an earlier run has written
+//! x | number                               a file of the target that the state does not have
 //! ```
 
-use super::list_file::LIST_FILE;
+use super::directories::DirectoryOrigin;
 use super::report::FileFault;
 use super::target::Existing;
-use super::work_dir::{DataPosition, WORK_DIR};
+use super::work_dir::DataPosition;
+use super::written::WrittenPath;
 use super::{ExtractProgress, Extraction};
 use crate::disks::DiskError;
 use crate::disks::gaps::{GapDoubt, patched_name};
@@ -21,19 +27,25 @@ use crate::disks::versions::ContentChange;
 use qsfs_fs::filesystem::{DirectoryEntry, FileSystem, FsError, NAME_BYTES_MAX};
 use qsfs_fs::namespace::{Attributes, Ino};
 use qsfs_volume::internal::INCOMPLETE_SUFFIX;
+use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 use std::ffi::OsStr;
 use std::ops::ControlFlow;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Component, Path, PathBuf};
 
+pub(super) const COMPARED: u8 = b'c';
 pub(super) const DIRECTORIES: u8 = b'd';
 pub(super) const STEPS: u8 = b'e';
 const FIRST_NAMES: u8 = b'f';
 pub(super) const INCOMPLETE: u8 = b'i';
 pub(super) const LINKS: u8 = b'l';
+pub(super) const CLAIMED_NAMES: u8 = b'n';
 pub(super) const EARLIER_STEPS: u8 = b'o';
+pub(super) const UNCONFIRMED: u8 = b'u';
 pub(super) const FILLED: u8 = b'v';
+pub(super) const WRITTEN: u8 = b'w';
+pub(super) const OTHER_FILES: u8 = b'x';
 /// No step crosses a multiple of this offset in its datafile, so that the steps of one window are read together.
 pub(super) const WINDOW_BYTES: u64 = 4 << 20;
 /// The number of entries or extents that are read from the namespace at a time.
@@ -44,7 +56,7 @@ const PAGE: usize = 1_024;
 pub(super) struct PlannedPath(Vec<u8>);
 
 impl PlannedPath {
-    fn of(path: &Path) -> Self {
+    pub(super) fn of(path: &Path) -> Self {
         Self(path.as_os_str().as_bytes().to_vec())
     }
 
@@ -54,12 +66,13 @@ impl PlannedPath {
 }
 
 /// A directory of the target.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct PlannedDirectory {
     pub(super) path: PlannedPath,
     pub(super) attributes: Attributes,
-    /// Whether this run has created it, so that nothing can be in the way.
-    is_new: bool,
+    pub(super) origin: DirectoryOrigin,
+    /// Whether only its owner may enter it, because its parent in the target is too open.
+    pub(super) is_closed: bool,
     /// False for a directory that only leads to a path that was asked for.
     is_wanted: bool,
 }
@@ -70,11 +83,21 @@ pub(super) struct PlannedFile {
     pub(super) path: PlannedPath,
     pub(super) parent: Ino,
     pub(super) attributes: Attributes,
+    /// Whether only its owner may use it, because its directory in the target is too open.
+    pub(super) is_closed: bool,
     /// Whether the target has an incomplete copy.
     pub(super) has_incomplete: bool,
     /// Set if the contents are those of this inode of the complete state. If they have changed since, so are the
     /// `attributes`, except for the inode number, which names the part.
     pub(super) earlier: Option<(Ino, ContentChange)>,
+}
+
+/// What becomes of the bytes of a step.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum StepAction {
+    Write,
+    /// They are compared with a file that the target has already.
+    Compare,
 }
 
 /// Copies bytes from a datafile to a part. A file without contents has one step without bytes.
@@ -85,6 +108,7 @@ pub(super) struct CopyStep {
     pub(super) ino: Ino,
     /// The offset in the file.
     pub(super) start: u64,
+    pub(super) action: StepAction,
     /// Set in the last step of the file.
     pub(super) finishes: Option<PlannedFile>,
 }
@@ -228,15 +252,32 @@ pub(super) struct PlanCounts {
 }
 
 impl Extraction<'_> {
+    /// Returns the target as a directory of the plan. `is_new` says that an extraction has created it.
+    pub(super) fn plan_target(&mut self, is_new: bool) -> Result<PlannedDirectory, DiskError> {
+        let attributes = self.volume.filesystem.getattr(Ino::ROOT)?;
+        self.reporter.report.has_no_permissions = !self.target.features.has_permissions;
+        Ok(PlannedDirectory {
+            path: PlannedPath::of(Path::new("")),
+            attributes,
+            origin: self.look_at_root(&attributes, is_new)?,
+            is_closed: false,
+            is_wanted: true,
+        })
+    }
+
     /// Writes the plan, and returns the number of bytes to copy.
-    pub(super) fn make_plan(&mut self, roots: &[Root]) -> Result<u64, DiskError> {
+    pub(super) fn make_plan(
+        &mut self,
+        target: &PlannedDirectory,
+        roots: &[Root],
+    ) -> Result<u64, DiskError> {
         let filesystem = &self.volume.filesystem;
         let mut counts = PlanCounts {
             may_meet_twice: roots.len() > 1,
             ..PlanCounts::default()
         };
         for root in roots {
-            self.add_root(root, &mut counts)?;
+            self.add_root(target.clone(), root, &mut counts)?;
         }
         // The rows of the directories are the queue of this walk.
         let mut next = 0;
@@ -251,18 +292,20 @@ impl Extraction<'_> {
                     let added = self.add_entry(&dir, (name, attributes), true, &mut counts);
                     added.map(drop)
                 })?;
+                if dir.origin != DirectoryOrigin::New {
+                    self.find_other_files(&dir)?;
+                }
             }
         }
         Ok(counts.bytes)
     }
 
-    fn add_root(&mut self, root: &Root, counts: &mut PlanCounts) -> Result<(), DiskError> {
-        let mut dir = PlannedDirectory {
-            path: PlannedPath::of(Path::new("")),
-            attributes: self.volume.filesystem.getattr(Ino::ROOT)?,
-            is_new: false,
-            is_wanted: true,
-        };
+    fn add_root(
+        &mut self,
+        mut dir: PlannedDirectory,
+        root: &Root,
+        counts: &mut PlanCounts,
+    ) -> Result<(), DiskError> {
         if root.0.is_empty() {
             return self.add_directory(&dir, counts);
         }
@@ -304,24 +347,24 @@ impl Extraction<'_> {
                 .problem(shown, FileFault::Invalid)
                 .map(|()| None);
         };
-        let mut path = dir.path.path().join(OsStr::from_bytes(name));
-        let is_reserved = |own: &str| own.as_bytes().eq_ignore_ascii_case(name);
-        if dir.path.0.is_empty() && [WORK_DIR, LIST_FILE].into_iter().any(is_reserved) {
-            let renamed = path.with_added_extension("from-volume");
-            let fault = FileFault::Renamed(renamed.clone());
-            self.reporter.problem(&path, fault)?;
-            path = renamed;
-        }
+        let path = self.choose_path(dir, name, &attributes)?;
+        let is_closed = dir.origin.exposes();
         if attributes.kind() != libc::S_IFDIR {
+            if let Some(fault) = self.why_unsupported(&attributes)? {
+                return self.reporter.problem(&path, fault).map(|()| None);
+            }
             self.report_doubt(&path, attributes.ino)?;
             let file = PlannedFile {
                 path: PlannedPath::of(&path),
                 parent,
                 attributes,
+                is_closed,
                 has_incomplete: false,
                 earlier: None,
             };
-            return self.add_file(file, dir.is_new, counts).map(|()| None);
+            return self
+                .add_file(file, dir.origin == DirectoryOrigin::New, counts)
+                .map(|()| None);
         }
         if !self.is_child(parent, attributes.ino)? {
             return self
@@ -329,19 +372,53 @@ impl Extraction<'_> {
                 .problem(&path, FileFault::Invalid)
                 .map(|()| None);
         }
-        let made = self.target.make_directory(&path);
-        let Some(is_new) = self.reporter.check(&path, made)? else {
+        let Some(origin) = self.make_directory(dir.origin, &path, &attributes)? else {
             return Ok(None);
         };
         self.reporter.report.directories += u64::from(is_wanted);
+        let is_foreign = matches!(origin, DirectoryOrigin::Foreign { .. });
+        self.reporter.report.closed +=
+            u64::from(is_closed && !is_foreign && attributes.mode & 0o077 != 0);
         let child = PlannedDirectory {
             path: PlannedPath::of(&path),
             attributes,
-            is_new,
+            origin,
+            is_closed,
             is_wanted,
         };
         self.add_directory(&child, counts)?;
         Ok(Some(child))
+    }
+
+    /// Returns a fault if the filesystem of the target has no files of this type.
+    fn why_unsupported(&self, file: &Attributes) -> Result<Option<FileFault>, DiskError> {
+        let features = &self.target.features;
+        Ok(match file.kind() {
+            libc::S_IFREG => None,
+            libc::S_IFLNK if features.has_symlinks => None,
+            libc::S_IFLNK => {
+                let target = self.volume.filesystem.readlink(file.ino)?;
+                Some(FileFault::NoSymlinks(OsStr::from_bytes(&target).into()))
+            }
+            _ => (!features.has_special_files).then_some(FileFault::NoSpecialFiles),
+        })
+    }
+
+    /// Looks at the place of a file. Only the bytes of a regular file remain to be compared.
+    pub(super) fn existing(
+        &mut self,
+        file: &PlannedFile,
+    ) -> Result<Result<Existing, Errno>, DiskError> {
+        let path = file.path.path();
+        let found = self.target.existing(path, &file.attributes);
+        if found == Ok(Existing::Same)
+            && file.attributes.kind() == libc::S_IFLNK
+            && self.target.read_link(path)
+                != Ok(self.volume.filesystem.readlink(file.attributes.ino)?)
+        {
+            return Ok(Ok(Existing::Other));
+        }
+        Ok(found)
     }
 
     /// Lists a file that a lost journal may have changed.
@@ -374,7 +451,7 @@ impl Extraction<'_> {
     ) -> Result<(), DiskError> {
         let mut existing = Existing::Nothing;
         if !is_in_new_directory {
-            let found = self.target.existing(file.path.path(), &file.attributes);
+            let found = self.existing(&file)?;
             let Some(found) = self.reporter.check(file.path.path(), found)? else {
                 return Ok(());
             };
@@ -386,6 +463,14 @@ impl Extraction<'_> {
             if !file.has_incomplete {
                 existing = found;
             }
+        }
+        match existing {
+            Existing::Nothing => {
+                self.reporter.report.closed +=
+                    u64::from(file.is_closed && file.attributes.mode & 0o077 != 0);
+            }
+            Existing::Same => self.report_open_file(&file)?,
+            Existing::Other => {}
         }
         let mut first = None;
         if file.attributes.nlink > 1 || counts.may_meet_twice {
@@ -401,14 +486,14 @@ impl Extraction<'_> {
             return Ok(self.plan.insert(&numbered(LINKS, counts.links), &link)?);
         }
         match existing {
-            Existing::Nothing => self.add_steps(file, counts),
+            Existing::Nothing => self.add_steps(file, StepAction::Write, counts),
             Existing::Same
-                if self
-                    .target
-                    .is_unreadable(file.path.path(), &file.attributes) =>
+                if file.attributes.kind() == libc::S_IFREG
+                    && !self.written.has(WrittenPath::File(file.path.path()))? =>
             {
-                self.reporter
-                    .problem(file.path.path(), FileFault::Unreadable)
+                self.plan
+                    .insert(&numbered(COMPARED, file.attributes.ino.0), &file.path)?;
+                self.add_steps(file, StepAction::Compare, counts)
             }
             Existing::Same => {
                 self.reporter.report.known += 1;
@@ -422,6 +507,7 @@ impl Extraction<'_> {
     pub(super) fn add_steps(
         &self,
         file: PlannedFile,
+        action: StepAction,
         counts: &mut PlanCounts,
     ) -> Result<(), DiskError> {
         let Attributes { ino, size, .. } = file.attributes;
@@ -444,6 +530,7 @@ impl Extraction<'_> {
                         bytes: (end - from).min(WINDOW_BYTES - offset % WINDOW_BYTES),
                         ino,
                         start: from,
+                        action,
                         finishes: None,
                     };
                     from += step.bytes;
@@ -453,7 +540,8 @@ impl Extraction<'_> {
                             if step.position >= last.position {
                                 std::mem::swap(last, &mut step);
                             }
-                            if !self.parts.has(ino, step.position) {
+                            if action == StepAction::Compare || !self.parts.has(ino, step.position)
+                            {
                                 self.add_step(&step, counts)?;
                             }
                         }
@@ -469,6 +557,7 @@ impl Extraction<'_> {
             bytes: 0,
             ino,
             start: 0,
+            action,
             finishes: None,
         });
         let finishes = Some(file);

@@ -5,7 +5,7 @@ use super::work_dir::ExtractDir;
 use crate::disks::DiskError;
 use crate::disks::complete::CompleteState;
 use crate::disks::remark::StateRemark;
-use crate::local_file::Lacking;
+use qsfs_fs::internal::Lacking;
 use qsfs_proto::clock::format_utc;
 use rustix::io::Errno;
 use std::io;
@@ -76,6 +76,30 @@ pub enum FileFault {
     /// The extraction needs the name for itself.
     #[error("written as {}, because the extraction uses its name", escaped(.0))]
     Renamed(PathBuf),
+    /// The filesystem of the target cannot have the name.
+    #[error("written as {}, because the target refuses its name, or confuses it with another", escaped(.0))]
+    OtherName(PathBuf),
+    /// It is a symlink to this path.
+    #[error("not written: the target has no symlinks, and this one leads to {}", escaped(.0))]
+    NoSymlinks(PathBuf),
+    /// It is a pipe, a socket or a device.
+    #[error(
+        "not written: the target has no pipes, sockets and devices; such a file has no contents"
+    )]
+    NoSpecialFiles,
+    /// The target has a file with its size and time, but the disks lack some of its contents.
+    #[error(
+        "not confirmed: the file with this name may be right, but not all of the original can be read to compare"
+    )]
+    Unconfirmed,
+    /// The target has the file or the directory with other rights.
+    #[error("not changed: it was there already, and admits users whom this state keeps out")]
+    MoreOpen,
+    /// Only the target has the file.
+    #[error(
+        "not in this state: it may be from an extraction of another state, and was not removed"
+    )]
+    NotInState,
 }
 
 /// A file that is not in the target as it is in the volume.
@@ -115,7 +139,7 @@ pub struct ExtractReport {
     pub written: u64,
     /// The size of these files.
     pub bytes: u64,
-    /// The number of files that an earlier run had written.
+    /// The number of files that an earlier run had written, or that were there with the same bytes.
     pub known: u64,
     /// The number of directories.
     pub directories: u64,
@@ -129,6 +153,16 @@ pub struct ExtractReport {
     pub from_complete_state: u64,
     /// The number of all problems.
     pub problem_count: u64,
+    /// The number of problems that are changed names, or types of files that the target does not have.
+    pub unsupported: u64,
+    /// The number of files and directories in the target that the state does not have.
+    pub other_files: u64,
+    /// The number of existing directories whose owner or permissions differ from those in the volume.
+    pub kept_directories: u64,
+    /// The number of files and directories that only their owner may use, because they lie in such a directory.
+    pub closed: u64,
+    /// Whether the filesystem of the target cannot keep any file private.
+    pub has_no_permissions: bool,
     /// The first problems.
     pub problems: Vec<FileProblem>,
     /// The number of files that have this user as their owner, because only root may give files away.
@@ -178,6 +212,13 @@ impl Reporter {
             fault,
             FileFault::Incomplete { .. } | FileFault::LinkToIncomplete(_) | FileFault::Patched
         ));
+        report.unsupported += u64::from(matches!(
+            fault,
+            FileFault::Renamed(_)
+                | FileFault::OtherName(_)
+                | FileFault::NoSymlinks(_)
+                | FileFault::NoSpecialFiles
+        ));
         report.outdated += u64::from(matches!(
             fault,
             FileFault::Outdated { .. }
@@ -220,7 +261,7 @@ impl Reporter {
         }
     }
 
-    fn stopped(&self, errno: Errno) -> DiskError {
+    pub(super) fn stopped(&self, errno: Errno) -> DiskError {
         DiskError::io("write to", &self.target)(errno)
     }
 
@@ -251,9 +292,9 @@ impl Reporter {
     }
 
     /// Replaces the mark of an unfinished extraction with the list of what is missing, or removes it.
-    pub(super) fn end(&mut self) -> Result<(), DiskError> {
+    pub(super) fn end(mut self) -> Result<ExtractReport, DiskError> {
         self.report.list = self.list.publish()?;
-        Ok(())
+        Ok(self.report)
     }
 }
 

@@ -1,16 +1,20 @@
 //! The directory that gets the files. Every access goes through descriptors of directories that were opened one name
 //! at a time, so no symlink is followed, and no path is too long.
 
-use super::work_dir::ExtractDir;
+use super::list_file::LIST_FILE;
+use super::probe::TargetFeatures;
+use super::work_dir::{ExtractDir, WORK_DIR};
 use crate::disks::DiskError;
-use crate::local_file::{LocalFile, is_same, mtime_error_ns};
-use qsfs_fs::namespace::{Attributes, Time};
-use rustix::fs::{AtFlags, FsWord, Mode, OFlags, Stat};
+use crate::local_file::is_same;
+use qsfs_fs::namespace::Attributes;
+use rustix::fs::{AtFlags, Dir, Mode, OFlags, Stat};
 use rustix::io::Errno;
 use std::ffi::OsStr;
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read};
+use std::ops::Range;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
 const DIRECTORY: OFlags = OFlags::DIRECTORY
@@ -18,14 +22,16 @@ const DIRECTORY: OFlags = OFlags::DIRECTORY
     .union(OFlags::CLOEXEC);
 /// Two files are compared in blocks of this size.
 const COMPARED_BYTES: usize = 256 << 10;
-/// The type that `statfs` gives for every FUSE filesystem.
-const FUSE_TYPE: FsWord = 0x6573_5546;
+/// The times that FAT and exFAT can hold in every time zone, from 1980 to 2107.
+const FAT_SECONDS: Range<i64> = 315_619_200..4_354_732_800;
+/// What filesystems and desktops put into the root of a disk.
+const SYSTEM_NAMES: [&str; 3] = ["lost+found", "System Volume Information", "$RECYCLE.BIN"];
 
 /// What the target has at the place of a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Existing {
     Nothing,
-    /// An earlier extraction wrote the file.
+    /// It has the type, the size and the time of the file.
     Same,
     Other,
 }
@@ -34,10 +40,7 @@ pub(super) struct Target {
     root: OwnedFd,
     /// The directory that was used last. The next file is usually in it too.
     last: Option<(PathBuf, OwnedFd)>,
-    /// The most by which the filesystem rounds times. That is two seconds on FAT.
-    rounding_ns: u128,
-    /// Whether the target may be a part of a damaged volume, whose files keep their size and time.
-    may_be_damaged: bool,
+    pub(super) features: TargetFeatures,
 }
 
 /// Splits a path of the target into its directory and its name.
@@ -46,10 +49,16 @@ pub(super) fn split(path: &Path) -> (&Path, &OsStr) {
     (dir, path.file_name().unwrap_or_default())
 }
 
-/// Whether a file begins with the bytes of the file at `other`.
-fn begins_with(mut file: File, other: &Path) -> io::Result<bool> {
+/// Whether this entry of a directory is no file of the owner.
+pub(super) fn is_negligible(dir: &Path, name: &[u8]) -> bool {
+    let mut names = [WORK_DIR, LIST_FILE].into_iter().chain(SYSTEM_NAMES);
+    dir.as_os_str().is_empty() && names.any(|known| known.as_bytes() == name)
+}
+
+/// Whether a file begins with the bytes of `other`.
+fn begins_with(mut file: File, other: File) -> io::Result<bool> {
     let mut found = vec![0; COMPARED_BYTES];
-    let mut other = BufReader::with_capacity(COMPARED_BYTES, File::open(other)?);
+    let mut other = BufReader::with_capacity(COMPARED_BYTES, other);
     loop {
         let expected = other.fill_buf()?;
         let bytes = expected.len();
@@ -62,22 +71,12 @@ fn begins_with(mut file: File, other: &Path) -> io::Result<bool> {
 }
 
 impl Target {
-    pub(super) fn open(dir: &ExtractDir) -> Result<Self, DiskError> {
+    pub(super) fn open(dir: &ExtractDir, features: TargetFeatures) -> Result<Self, DiskError> {
         let root = rustix::fs::open(dir.target(), DIRECTORY, Mode::empty());
-        let probe = dir.scratch().join("time");
-        let file = File::create(&probe).map_err(DiskError::io("create", &probe))?;
-        let time = Time {
-            seconds: 1_700_000_001,
-            nanos: 999_999_999,
-        };
-        let set = LocalFile::Open(file.as_fd()).set_times(time, time);
-        let kept = set.and_then(|()| rustix::fs::fstat(&file));
-        let is_fuse = rustix::fs::fstatfs(&file).is_ok_and(|found| found.f_type == FUSE_TYPE);
         Ok(Self {
-            may_be_damaged: is_fuse && !dir.is_new_target(),
             root: root.map_err(DiskError::io("open", dir.target()))?,
             last: None,
-            rounding_ns: kept.map_or(0, |kept| mtime_error_ns(&kept, time).min(2_000_000_000)),
+            features,
         })
     }
 
@@ -107,51 +106,65 @@ impl Target {
     }
 
     pub(super) fn existing(&mut self, path: &Path, file: &Attributes) -> Result<Existing, Errno> {
+        let rounding_ns =
+            match self.features.has_all_times || FAT_SECONDS.contains(&file.mtime.seconds) {
+                true => self.features.rounding_ns,
+                false => u128::MAX,
+            };
         Ok(match self.stat(path)? {
             None => Existing::Nothing,
-            Some(found) if is_same(&found, file, self.rounding_ns) => Existing::Same,
+            Some(found) if is_same(&found, file, rounding_ns) => Existing::Same,
             Some(_) => Existing::Other,
         })
     }
 
-    /// Whether reading an existing file gives an I/O error. It is tried only where damage is the likely reason for the
-    /// extraction, because a continued extraction would otherwise read all finished files again.
-    pub(super) fn is_unreadable(&mut self, path: &Path, file: &Attributes) -> bool {
-        self.may_be_damaged
-            && file.kind() == libc::S_IFREG
-            && self.open_file(path).is_ok_and(|mut found| {
-                let read = io::copy(&mut found, &mut io::sink());
-                read.is_err_and(|error| error.raw_os_error() == Some(libc::EIO))
+    /// Whether `path` is a regular file with the size and time of `file`, and with the bytes of `other`.
+    pub(super) fn has_copy_of(
+        &mut self,
+        path: &Path,
+        file: &Attributes,
+        other: io::Result<File>,
+    ) -> bool {
+        file.kind() == libc::S_IFREG
+            && self.existing(path, file) == Ok(Existing::Same)
+            && self.open_file(path).is_ok_and(|found| {
+                other
+                    .and_then(|other| begins_with(found, other))
+                    .unwrap_or(false)
             })
     }
 
-    /// Whether `path` is a regular file with the size and time of `file`, and with the bytes of `part`.
-    pub(super) fn has_copy_of(&mut self, path: &Path, file: &Attributes, part: &Path) -> bool {
-        file.kind() == libc::S_IFREG
-            && self.existing(path, file) == Ok(Existing::Same)
-            && self
-                .open_file(path)
-                .is_ok_and(|found| begins_with(found, part).unwrap_or(false))
+    pub(super) fn read_link(&mut self, path: &Path) -> Result<Vec<u8>, Errno> {
+        let (dir, name) = split(path);
+        Ok(rustix::fs::readlinkat(self.directory(dir)?, name, Vec::new())?.into_bytes())
     }
 
-    /// Makes a directory that only this user can enter, until it gets its attributes. Returns false if it was there.
-    pub(super) fn make_directory(&mut self, path: &Path) -> Result<bool, Errno> {
+    /// Lists the names in a directory.
+    pub(super) fn entries(
+        &mut self,
+        path: &Path,
+    ) -> Result<impl Iterator<Item = Result<Vec<u8>, Errno>> + use<>, Errno> {
+        let names = Dir::read_from(self.directory(path)?)?
+            .map(|entry| Ok(entry?.file_name().to_bytes().to_vec()));
+        Ok(names.filter(|name| !matches!(name.as_deref(), Ok(b"." | b".."))))
+    }
+
+    pub(super) fn is_empty(&mut self, path: &Path) -> bool {
+        let entries = self.entries(path);
+        entries.is_ok_and(|mut names| {
+            names.all(|name| name.is_ok_and(|name| is_negligible(path, &name)))
+        })
+    }
+
+    /// Whether something has this path, although its directory does not list it.
+    pub(super) fn hides(&mut self, path: &Path) -> bool {
         let (dir, name) = split(path);
-        match rustix::fs::mkdirat(self.directory(dir)?, name, Mode::RWXU) {
-            Err(Errno::EXIST) => {}
-            made => return made.map(|()| true),
-        }
-        let found = self.stat(path)?.ok_or(Errno::NOENT)?;
-        if found.st_mode & libc::S_IFMT != libc::S_IFDIR {
-            return Err(Errno::EXIST);
-        }
-        // An earlier extraction may have made it read-only. Root needs no permissions, and must not risk a symlink.
-        let mode = Mode::from_raw_mode(found.st_mode);
-        if !mode.contains(Mode::RWXU) && !nix::unistd::geteuid().is_root() {
-            let dir = self.directory(dir)?;
-            rustix::fs::chmodat(dir, name, mode | Mode::RWXU, AtFlags::empty())?;
-        }
-        Ok(false)
+        let is_listed =
+            |found: Result<Vec<u8>, Errno>| found.is_ok_and(|found| found == name.as_bytes());
+        matches!(self.stat(path), Ok(Some(_)))
+            && self
+                .entries(dir)
+                .is_ok_and(|mut names| !names.any(is_listed))
     }
 
     pub(super) fn remove(&mut self, path: &Path) -> Result<(), Errno> {

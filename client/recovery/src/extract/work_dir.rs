@@ -4,6 +4,10 @@
 //! scratch/    the index, the namespace and the plan; every run builds them anew
 //! parts/INO   files that are being written
 //! position    how far the parts are durable
+//! written     the paths that extractions have written; it stays for as long as another run can add files
+//! extracted   the state that the target has
+//! attempt     a random name that an interrupted run shares with those that continue it
+//! begun       the state of a mirror that an interrupted run has chosen
 //! new-target  an empty file if an extraction has created the target, which then gets the attributes of the root
 //! ```
 
@@ -11,16 +15,34 @@ use crate::disks::DiskError;
 use qsfs_disk::atomic_file::{self, FileMode};
 use qsfs_fs::namespace::Ino;
 use qsfs_zstor::id::DatafileId;
+use qsfs_zstor::random::os_random;
+use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 use std::collections::HashSet;
 use std::fs::{self, DirBuilder, File, TryLockError};
 use std::io::{self, ErrorKind};
+use std::os::fd::AsFd;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 pub(super) const WORK_DIR: &str = ".qsfs-extract";
 const POSITION: &str = "position";
 const NEW_TARGET: &str = "new-target";
+const WRITTEN: &str = "written";
+const PARTS: &str = "parts";
+const BEGUN: &str = "begun";
+const ATTEMPT: &str = "attempt";
+pub(super) const STATE_NOTE: &str = "extracted";
+
+/// What an extraction leaves of its work directory.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum KeptWork {
+    Nothing,
+    /// The name of the state, on a disk that has no other place for it.
+    State,
+    /// That name, and which files the next run need not compare.
+    Progress,
+}
 
 /// A place in the order of the data: a datafile, and an offset in it.
 pub(super) type DataPosition = (DatafileId, u64);
@@ -31,6 +53,8 @@ pub struct ExtractDir {
     target: PathBuf,
     work: PathBuf,
     lock: File,
+    /// The name of the mirror's state that this run has chosen.
+    chosen_state: String,
 }
 
 fn remove_tree(dir: &Path) -> Result<(), DiskError> {
@@ -55,7 +79,12 @@ impl ExtractDir {
     /// Creates the target and its work directory, as far as they do not exist.
     pub fn open(target: &Path) -> Result<Self, DiskError> {
         let is_new = !target.exists();
-        fs::create_dir_all(target).map_err(DiskError::io("create", target))?;
+        if is_new {
+            let parent = target.parent().unwrap_or(target);
+            fs::create_dir_all(parent).map_err(DiskError::io("create", parent))?;
+            // The root of the volume may be private.
+            create_private(target)?;
+        }
         let target = target
             .canonicalize()
             .map_err(DiskError::io("find", target))?;
@@ -68,7 +97,12 @@ impl ExtractDir {
         }
         // Files would otherwise inherit an ACL from the target.
         let _ = rustix::fs::fremovexattr(&lock, "system.posix_acl_default");
-        let dir = Self { target, work, lock };
+        let dir = Self {
+            target,
+            work,
+            lock,
+            chosen_state: String::new(),
+        };
         if is_new {
             let mark = dir.work.join(NEW_TARGET);
             File::create(&mark).map_err(DiskError::io("create", &mark))?;
@@ -92,9 +126,64 @@ impl ExtractDir {
         self.work.join(NEW_TARGET).exists()
     }
 
-    /// Removes the work directory with all saved progress.
-    pub(super) fn remove(self) -> Result<(), DiskError> {
-        remove_tree(&self.work)
+    pub(super) fn written_file(&self) -> PathBuf {
+        self.work.join(WRITTEN)
+    }
+
+    pub(super) fn note(&self, name: &str) -> Option<String> {
+        fs::read_to_string(self.work.join(name)).ok()
+    }
+
+    pub(super) fn set_note(&self, name: &str, text: &str) -> Result<(), DiskError> {
+        let path = self.work.join(name);
+        let replaced = atomic_file::replace(&path, text.as_bytes(), FileMode::Private);
+        replaced.map_err(|error| DiskError::io("write", &path)(error.source))
+    }
+
+    /// Returns the name of the mirror's state that an interrupted run has begun.
+    pub fn begun_state(&self) -> Option<String> {
+        self.note(BEGUN)
+    }
+
+    /// Sets the state that this run takes from a mirror. Once the run begins to write, the next one continues it.
+    pub fn choose_state(&mut self, name: String) {
+        self.chosen_state = name;
+    }
+
+    /// Notes that this run begins to write. Returns the name that it shares with interrupted runs before it.
+    pub(super) fn begin_attempt(&self) -> Result<String, DiskError> {
+        self.set_note(BEGUN, &self.chosen_state)?;
+        if let Some(name) = self.note(ATTEMPT) {
+            return Ok(name);
+        }
+        let name = format!("{:016x}", os_random::<u64>());
+        self.set_note(ATTEMPT, &name).map(|()| name)
+    }
+
+    /// Removes the work directory, or a part of it.
+    pub(super) fn end(self, kept: KeptWork) -> Result<(), DiskError> {
+        let written = match kept {
+            KeptWork::Nothing => return remove_tree(&self.work),
+            KeptWork::State => Some(WRITTEN),
+            KeptWork::Progress => None,
+        };
+        for name in [POSITION, BEGUN, NEW_TARGET, ATTEMPT]
+            .into_iter()
+            .chain(written)
+        {
+            let _ = fs::remove_file(self.work.join(name));
+        }
+        remove_tree(&self.work.join(PARTS))
+    }
+}
+
+/// Makes all files on the filesystem of a directory durable.
+pub(super) fn sync_filesystem(dir: impl AsFd) -> Result<(), Errno> {
+    rustix::fs::syncfs(&dir)?;
+    // A filesystem in FUSE may never hear of that call. Those for NTFS and exFAT flush their disk on this one.
+    match rustix::fs::fsync(&dir) {
+        Err(Errno::INVAL | Errno::NOTSUP | Errno::NOSYS) => Ok(()),
+        synced => synced,
     }
 }
 
@@ -102,7 +191,10 @@ impl Drop for ExtractDir {
     /// Removes the decrypted names. An attempt that has written nothing leaves nothing.
     fn drop(&mut self) {
         let _ = remove_tree(&self.scratch());
-        if !self.work.join("parts").exists() {
+        if ![PARTS, WRITTEN, STATE_NOTE]
+            .iter()
+            .any(|name| self.work.join(name).exists())
+        {
             let is_new = self.is_new_target();
             let _ = remove_tree(&self.work);
             if is_new {
@@ -153,7 +245,7 @@ impl Parts {
         let saved = saved.and_then(|bytes| postcard::from_bytes::<SavedPosition>(&bytes).ok());
         let mut parts = Self {
             work: dir.work.clone(),
-            dir: dir.work.join("parts"),
+            dir: dir.work.join(PARTS),
             saved: saved.unwrap_or_default(),
             begun: HashSet::new(),
         };
@@ -202,7 +294,7 @@ impl Parts {
     /// Makes everything in the target durable.
     pub(super) fn sync(&self) -> Result<(), DiskError> {
         let dir = File::open(&self.work);
-        dir.and_then(|dir| Ok(rustix::fs::syncfs(dir)?))
+        dir.and_then(|dir| Ok(sync_filesystem(dir)?))
             .map_err(DiskError::io("sync the filesystem of", &self.work))
     }
 

@@ -347,7 +347,7 @@ impl<'a> StripeChecker<'a> {
                 .insert(record.datafile, record.plain_bytes);
             return self.check_data(clients, record).await;
         }
-        let key = self.context.key.lock().clone();
+        let key = self.context.key.lock().for_earlier_states();
         if health.can_read(0..record.object_bytes) {
             lost.clear();
         } else if let Ok(object) = StoredObject::open(clients, record, &key).await {
@@ -362,7 +362,7 @@ impl<'a> StripeChecker<'a> {
 
     async fn check_data(&self, clients: &ShardClients, record: &EncodingRecord) -> StripeFaults {
         let _turn = self.reading.acquire().await;
-        let key = self.context.key.lock().clone();
+        let key = self.context.key.lock().for_earlier_states();
         let mut lost = all_chunks(record);
         let Ok((health, chunks)) = StripeHealth::check_chunks(clients, record, &key).await else {
             return (Vec::new(), lost);

@@ -11,7 +11,7 @@ use qsfs_volume::internal::{ReproducedStripe, has_contents_of};
 use qsfs_volume::push::spool::Spool;
 use qsfs_volume::push::transfer::TransferError;
 use qsfs_zstor::codec::{ChunkOpener, ObjectError, ObjectHeader, PieceRef, Stripe};
-use qsfs_zstor::id::{BackendId, DatafileId};
+use qsfs_zstor::id::{BackendId, DatafileId, Stream, VolumeId};
 use qsfs_zstor::internal::StripeRemains;
 use qsfs_zstor::key::VolumeKey;
 use qsfs_zstor::piece::verify_piece;
@@ -32,6 +32,8 @@ const READ_AHEAD_BYTES: u64 = 4 << 20;
 struct MirrorCopy<'a> {
     mirror: &'a Mirror,
     name: MirroredDatafile,
+    /// Whether the copy will probably be read whole. Otherwise its header is read without the bytes behind it.
+    is_preferred: bool,
     /// The range that was asked for last, with its bytes if they could be read.
     ahead: (Range<u64>, Option<Bytes>),
     /// Set once the mirror has failed. It is not asked again.
@@ -46,21 +48,41 @@ impl MirrorCopy<'_> {
                 .bytes()
                 .min(range.start + READ_AHEAD_BYTES)
                 .max(range.end);
-            self.ahead = (range.start..end, self.request(range.start..end).await);
+            // The last request may have ended within this chunk.
+            let known = self
+                .part_ahead(range.start..self.ahead.0.end)
+                .unwrap_or_default();
+            let read = self.request(range.start + known.len() as u64..end).await;
+            self.ahead = (
+                range.start..end,
+                read.map(|read| [known, read].concat().into()),
+            );
         }
-        // A bad sector fails a whole request, so the chunks near it are read one by one.
-        let (ahead, Some(bytes)) = &self.ahead else {
-            return self.request(range).await;
-        };
-        let at = |offset: u64| usize::try_from(offset - ahead.start).ok();
-        Some(bytes.slice(at(range.start)?..at(range.end)?))
+        match self.part_ahead(range.clone()) {
+            // A bad sector fails a whole request, so the chunks near it are read one by one.
+            None => self.request(range).await,
+            found => found,
+        }
     }
 
-    /// Reads exactly the header, because an unreadable sector may lie behind it.
+    fn part_ahead(&self, range: Range<u64>) -> Option<Bytes> {
+        let (ahead, bytes) = (&self.ahead.0, self.ahead.1.as_ref()?);
+        let at = |offset: u64| usize::try_from(offset.checked_sub(ahead.start)?).ok();
+        Some(bytes.slice_ref(bytes.get(at(range.start)?..at(range.end)?)?))
+    }
+
+    async fn read_start(&mut self, bytes: usize) -> Option<Bytes> {
+        match self.is_preferred {
+            true => self.read(0..bytes as u64).await,
+            false => self.request(0..bytes as u64).await,
+        }
+    }
+
+    /// Needs no byte behind the header, because an unreadable sector may lie there.
     async fn header(&mut self, key: &VolumeKey) -> Option<Bytes> {
-        let start = self.request(0..ObjectHeader::encoded_len(0) as u64).await?;
+        let start = self.read_start(ObjectHeader::encoded_len(0)).await?;
         match ObjectHeader::open(key, &start) {
-            Err(ObjectError::Length { want, .. }) => self.request(0..want as u64).await,
+            Err(ObjectError::Length { want, .. }) => self.read_start(want).await,
             _ => Some(start),
         }
     }
@@ -133,7 +155,16 @@ impl ObjectCopies<'_> {
     async fn headers(&mut self, key: &VolumeKey) -> Vec<(ObjectHeader, VolumeKey)> {
         let mut encoded = Vec::new();
         for copy in &mut self.mirrors {
-            encoded.extend(copy.header(key).await.map(Vec::from));
+            let mut header = copy.header(key).await;
+            // A server may have damaged the bytes only on their way.
+            if header
+                .as_ref()
+                .is_some_and(|bytes| ObjectHeader::open(key, bytes).is_err())
+            {
+                copy.is_preferred = false;
+                header = copy.header(key).await;
+            }
+            encoded.extend(header.map(Vec::from));
         }
         for copy in &mut self.stripes {
             let range = 0..copy.remains.stripe().object_header_bytes() as u64;
@@ -163,7 +194,14 @@ impl ObjectCopies<'_> {
             )
         };
         for copy in &mut self.mirrors {
-            if let Some(cipher) = copy.read(range.clone()).await
+            let Some(cipher) = copy.read(range.clone()).await else {
+                continue;
+            };
+            if open(cipher.to_vec()).is_ok() {
+                return Some(cipher.into());
+            }
+            // A server may have damaged the bytes only on their way.
+            if let Some(cipher) = copy.request(range.clone()).await
                 && open(cipher.to_vec()).is_ok()
             {
                 return Some(cipher.into());
@@ -227,19 +265,64 @@ impl GatheredObject {
         Ok(())
     }
 
+    /// Returns the object if no chunk is lost.
+    pub(super) fn into_whole(self) -> Result<(ObjectHeader, Spool), RestoreError> {
+        match self.lost_chunks {
+            0 => Ok((self.header, self.spool)),
+            _ => Err(RestoreError::NoChunk),
+        }
+    }
+
     /// Returns the stripe if the object is whole, and gives the shards of the record.
     pub(super) fn into_stripe(
         self,
         record: &EncodingRecord,
     ) -> Result<ReproducedStripe, RestoreError> {
-        if self.lost_chunks > 0 {
-            return Err(RestoreError::NoChunk);
-        }
-        if self.header.object_bytes() != record.object_bytes {
+        let (header, spool) = self.into_whole()?;
+        if header.object_bytes() != record.object_bytes {
             return Err(RestoreError::OtherHashes);
         }
-        block_in_place(|| ReproducedStripe::of_object(record, self.spool))?
+        block_in_place(|| ReproducedStripe::of_object(record, spool))?
             .ok_or(RestoreError::OtherHashes)
+    }
+}
+
+/// What is known of the object that is gathered.
+#[derive(Clone, Copy)]
+pub(super) enum WantedObject<'a> {
+    /// The cluster has its record, and may have some of its pieces.
+    Recorded(&'a EncodingRecord, &'a ShardClients),
+    /// Files use the datafile with this id.
+    Unrecorded(DatafileId),
+    /// A state of a mirror names it.
+    Named(MirroredDatafile),
+}
+
+impl WantedObject<'_> {
+    const fn datafile(self) -> DatafileId {
+        match self {
+            Self::Recorded(record, _) => record.datafile,
+            Self::Unrecorded(datafile) => datafile,
+            Self::Named(name) => name.id,
+        }
+    }
+
+    fn has_header(self, header: &ObjectHeader, volume: VolumeId) -> bool {
+        let ids = header.ids();
+        let has_ids = |stream, epoch| {
+            (ids.volume, ids.stream, ids.datafile, ids.epoch)
+                == (volume, stream, self.datafile(), epoch)
+        };
+        match self {
+            Self::Recorded(record, _) => {
+                has_ids(record.stream, record.epoch) && header.plain_bytes() == record.plain_bytes
+            }
+            Self::Unrecorded(datafile) => has_contents_of(header, volume, datafile),
+            Self::Named(name) => {
+                has_ids(name.stream(), name.epoch)
+                    || (name.stream() == Stream::Data && has_contents_of(header, volume, name.id))
+            }
+        }
     }
 }
 
@@ -247,32 +330,18 @@ impl GatheredObject {
 /// it was encrypted more than once, each version is returned, the most complete one first. There is at least one.
 pub(super) async fn gather(
     outside: &OutsideCopies<'_>,
-    cluster: &ShardClients,
-    datafile: DatafileId,
-    record: Option<&EncodingRecord>,
+    wanted: WantedObject<'_>,
 ) -> Result<Vec<GatheredObject>, RestoreError> {
-    let volume = outside.kit.volume_id;
-    let stripe = record.map(Stripe::of).transpose()?;
-    let is_wanted = |header: &ObjectHeader| match record {
-        Some(record) => {
-            let ids = header.ids();
-            (
-                ids.volume,
-                ids.stream,
-                ids.datafile,
-                ids.epoch,
-                header.plain_bytes(),
-            ) == (
-                volume,
-                record.stream,
-                datafile,
-                record.epoch,
-                record.plain_bytes,
-            )
-        }
-        None => has_contents_of(header, volume, datafile),
+    let (volume, datafile) = (outside.kit.volume_id, wanted.datafile());
+    let (record, cluster) = match wanted {
+        WantedObject::Recorded(record, cluster) => (Some(record), Some(cluster)),
+        WantedObject::Unrecorded(_) | WantedObject::Named(_) => (None, None),
     };
-    let files = outside.mirrors.files_of(datafile).await?;
+    let stripe = record.map(Stripe::of).transpose()?;
+    let mut files = outside.mirrors.files_of(datafile).await?;
+    if let WantedObject::Named(name) = wanted {
+        files.sort_by_key(|(_, file)| *file != name);
+    }
     // An old disk may have the object in the geometry of an earlier policy.
     let on_disks = outside
         .disks
@@ -291,24 +360,38 @@ pub(super) async fn gather(
     let stripes = stripes.map(|(other, disks)| StripeCopy {
         remains: StripeRemains::new(other),
         disks,
-        cluster: record
-            .filter(|_| Some(other) == stripe)
-            .map(|record| (cluster, record)),
+        cluster: cluster.zip(record).filter(|_| Some(other) == stripe),
     });
-    let mirrors = files.into_iter().map(|(mirror, name)| MirrorCopy {
-        mirror,
-        name,
-        ahead: (0..0, None),
-        outage: None,
-    });
+    let mirrors = files
+        .into_iter()
+        .enumerate()
+        .map(|(at, (mirror, name))| MirrorCopy {
+            mirror,
+            name,
+            is_preferred: at == 0,
+            ahead: (0..0, None),
+            outage: None,
+        });
     let mut copies = ObjectCopies {
         mirrors: mirrors.collect(),
         stripes: stripes.collect(),
     };
     let media: Arc<dyn Media> = Arc::new(DiskMedia);
     let mut versions = Vec::new();
-    let mut headers = copies.headers(&outside.kit.key).await;
-    headers.retain(|(header, _)| is_wanted(header));
+    let mut headers = copies.headers(&outside.kit.key.for_earlier_states()).await;
+    headers.retain(|(header, _)| wanted.has_header(header, volume));
+    // Only the hashes of a record vouch for an object with a retired key.
+    if record.is_none() && !headers.is_empty() {
+        headers.retain(|(header, key)| {
+            ObjectHeader::open(&outside.kit.key, &header.encode(key)).is_ok()
+        });
+        if headers.is_empty() {
+            return Err(RestoreError::RetiredKey(datafile));
+        }
+    }
+    if let WantedObject::Named(name) = wanted {
+        headers.sort_by_key(|(header, _)| header.ids().epoch != name.epoch);
+    }
     for (header, key) in headers {
         let spool = Spool::new(&media, outside.scratch, header.object_bytes())
             .map_err(TransferError::Spool)?;
@@ -321,6 +404,10 @@ pub(super) async fn gather(
             spool,
             lost_chunks,
         });
+        // Without a record, any whole version will do.
+        if lost_chunks == 0 && record.is_none() {
+            break;
+        }
     }
     versions.sort_by_key(|object| Reverse(object.header.chunks() - object.lost_chunks));
     let outage = copies.mirrors.into_iter().find_map(|copy| copy.outage);

@@ -175,7 +175,13 @@ impl Salvage<'_> {
         sources: HistorySources<'_>,
     ) -> Result<SalvagedHistory, MountError> {
         let known = sources.known;
-        let mut search = Search::new(self, &sources.plausible(found));
+        let found = sources.plausible(found);
+        let all_keys = self.key.for_earlier_states();
+        let earlier = Salvage {
+            key: &all_keys,
+            ..*self
+        };
+        let mut search = Search::new(&earlier, &found);
         let mut timeline = search.timeline_of_backup(&sources);
         let branches = Branches(&known.rollbacks);
         let all_metas = search.metas.clone();
@@ -197,7 +203,24 @@ impl Salvage<'_> {
             candidates.extend(search.candidates(&sources, branch).await?);
         }
         // The search still has the journals of the last branch.
-        let mut newest = search.newest().await?;
+        let scratch = self.scratch.join("present");
+        let present = Salvage {
+            scratch: &scratch,
+            ..*self
+        };
+        let mut newest = if self.key.retired().count == 0 {
+            search.newest().await?
+        } else {
+            // A retired key opens the earlier states, but not the present.
+            std::fs::create_dir(&scratch).map_err(|error| MountError::StateFile {
+                step: "create",
+                path: scratch.clone(),
+                reason: error.to_string(),
+            })?;
+            let mut strict = Search::new(&present, &found);
+            strict.metas = search.metas.clone();
+            strict.newest().await?
+        };
         search.metas = all_metas;
 
         let head = newest.state.head;

@@ -4,8 +4,9 @@
 //! and is then renamed. Directories get their attributes at the end, because adding files changes their times.
 
 use super::{ChangedFile, Unpushed};
-use crate::local_file::{self, Lacking, LocalFile, is_same, xattrs_of};
+use crate::local_file::{self, is_same, xattrs_of};
 use qsfs_fs::filesystem::{FsError, Seek};
+use qsfs_fs::internal::{Lacking, LocalAttributes, LocalFile};
 use qsfs_fs::namespace::{Attributes, Ino};
 use rustix::fs::CWD;
 use rustix::io::Errno;
@@ -220,7 +221,8 @@ impl Export<'_> {
         attributes: &Attributes,
     ) -> Result<(), ExportError> {
         let xattrs = xattrs_of(&self.from.filesystem, attributes)?;
-        for (lacking, errno) in LocalFile::At(to).set_attributes(attributes, &xattrs) {
+        for (lacking, errno) in LocalFile::At(to).restore(&LocalAttributes::of(attributes, xattrs))
+        {
             if self.is_root || lacking != Lacking::Owner {
                 self.problem(path, format!("written, but without {lacking}: {errno}"));
             }

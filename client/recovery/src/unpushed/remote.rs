@@ -128,7 +128,7 @@ impl ExportConnection {
             cluster,
             backends,
             volume: kit.volume_id,
-            key: kit.key.clone(),
+            key: kit.key.for_earlier_states(),
         })
     }
 
