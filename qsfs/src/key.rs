@@ -23,7 +23,7 @@ pub(crate) enum KeyCommand {
     /// Encrypt new data of a volume with a new key, and write a new recovery kit; run it on the machine of the writer
     Rotate(rotate::RotateArguments),
     /// Rewrite all data of a volume that still has a former key
-    Reencrypt(crate::volume_access::VolumeAccess),
+    Reencrypt(rotate::ReencryptArguments),
     /// Print a recovery kit without its certificate, which is short enough to keep on paper and to type in again
     PrintKit {
         /// Recovery kit to print
@@ -69,7 +69,7 @@ pub(crate) enum KeyCommand {
 pub(crate) async fn run(command: &KeyCommand, cluster: Option<&Path>) -> anyhow::Result<()> {
     match command {
         KeyCommand::Rotate(arguments) => rotate::run(arguments, cluster).await,
-        KeyCommand::Reencrypt(volume) => rotate::reencrypt(volume, cluster).await,
+        KeyCommand::Reencrypt(arguments) => rotate::reencrypt(arguments, cluster).await,
         KeyCommand::PrintKit { kit } => print_kit(kit),
         KeyCommand::Split(arguments) => split::split(arguments),
         KeyCommand::Combine(arguments) => split::combine(arguments),

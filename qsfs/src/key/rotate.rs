@@ -5,7 +5,7 @@ use crate::control::call_with_progress;
 use crate::output::{notice, print, print_plan};
 use crate::volume_access::VolumeAccess;
 use crate::{progress, units};
-use anyhow::{Context as _, bail};
+use anyhow::{Context as _, bail, ensure};
 use clap::Args;
 use qsfs_admin::{ClusterConnection, connection, endpoints};
 use qsfs_proto::api::Role;
@@ -25,6 +25,16 @@ pub(crate) struct RotateArguments {
     /// Carry out the plan; without this option it is only printed
     #[arg(long)]
     apply: bool,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct ReencryptArguments {
+    #[command(flatten)]
+    volume: VolumeAccess,
+    /// The kit that `qsfs key rotate` wrote, or a new file. The former keys are retired in it [default: ./VOLUME-2.kit
+    /// for the second key, and so on, if it exists]
+    #[arg(long, value_name = "FILE")]
+    new_kit: Option<PathBuf>,
 }
 
 pub(super) async fn run(arguments: &RotateArguments, cluster: Option<&Path>) -> anyhow::Result<()> {
@@ -120,10 +130,18 @@ async fn rotate(
     print_plan(&plan, arguments.apply)
 }
 
-pub(super) async fn reencrypt(volume: &VolumeAccess, cluster: Option<&Path>) -> anyhow::Result<()> {
+pub(super) async fn reencrypt(
+    arguments: &ReencryptArguments,
+    cluster: Option<&Path>,
+) -> anyhow::Result<()> {
     const VERB: &str = "re-encrypting";
-    let bytes = if let Some(mount) = volume.mount(cluster).await? {
-        call_with_progress(VERB, &mount, requests::Reencrypt).await?
+    let volume = &arguments.volume;
+    let (bytes, state_dir) = if let Some(mount) = volume.mount(cluster).await? {
+        let state_dir = StateDir::new(mount.call(requests::Report).await?.state_dir);
+        (
+            call_with_progress(VERB, &mount, requests::Reencrypt).await?,
+            state_dir,
+        )
     } else {
         let bar = progress::bytes(VERB);
         let show = |step: Progress| {
@@ -132,7 +150,10 @@ pub(super) async fn reencrypt(volume: &VolumeAccess, cluster: Option<&Path>) -> 
         };
         let done = volume
             .session(cluster, false, async |session| {
-                session.reencrypt(&show).await
+                session
+                    .reencrypt(&show)
+                    .await
+                    .map(|bytes| (bytes, session.local().dir().clone()))
             })
             .await;
         bar.finish_and_clear();
@@ -149,5 +170,57 @@ pub(super) async fn reencrypt(volume: &VolumeAccess, cluster: Option<&Path>) -> 
         "re-encrypted {}; all data has the newest key, and the former shards are deleted after the tombstone \
          grace\n{alarm}",
         units::bytes(bytes)
+    ))?;
+    match write_retiring_kit(arguments.new_kit.as_deref(), &state_dir, cluster) {
+        Ok(text) => print(&text),
+        Err(error) if arguments.new_kit.is_some() => Err(error),
+        Err(error) => {
+            notice(&format!(
+                "the former keys are not retired in your kit yet ({error:#}). Repeat this command with --new-kit FILE; \
+                 it then only writes the kit"
+            ));
+            Ok(())
+        }
+    }
+}
+
+/// Writes the kit in which the writer has retired the former keys, and returns what the user must do with it.
+fn write_retiring_kit(
+    wanted: Option<&Path>,
+    state_dir: &StateDir,
+    cluster: Option<&Path>,
+) -> anyhow::Result<String> {
+    let kit = RecoveryKit::load(&state_dir.kit())?;
+    if kit.key.generations().count() == 1 {
+        return Ok(String::new());
+    }
+    ensure!(
+        kit.key.retired().count > 0,
+        "the mount is of an earlier version, which retires no keys"
+    );
+    if let Ok(connection) = ClusterConnection::open(cluster) {
+        let copy = connection::kit_path(&connection.state_dir()?, &kit.volume);
+        if let Ok(saved) = RecoveryKit::load(&copy) {
+            saved.with_retired_of(&kit).update_copy(&copy)?;
+        }
+    }
+    let default = kit.numbered_file_name();
+    let path = std::path::absolute(wanted.unwrap_or(default.as_ref()))?;
+    // An existing kit keeps its certificate and its addresses.
+    match RecoveryKit::load(&path) {
+        Ok(old) if old.has_key_of(&kit) && !old.identity.is_placeholder() => {
+            old.with_retired_of(&kit).save(&path)?
+        }
+        // Keys are written to no new place unless the owner names it.
+        _ if wanted.is_none() => bail!("{} is not the newest kit", path.display()),
+        _ => {
+            check_new(&path, "--new-kit")?;
+            kit.save(&path)?;
+        }
+    }
+    Ok(format!(
+        "the former keys are retired in {}. Replace all copies of the kit by this one, also on other machines: only \
+         with this kit can a former key forge nothing\n",
+        path.display()
     ))
 }
