@@ -170,7 +170,7 @@ pub(crate) enum QsfsCommand {
     /// Set up the pods of a cluster in Kubernetes
     #[command(subcommand)]
     Kubernetes(KubernetesCommand),
-    /// Rebuild the metadata service from the backends, after all its nodes were lost
+    /// Rebuild the metadata service from the backends, or a lost cluster from a mirror
     Recover(recover::RecoverArguments),
     /// Limit what a directory may hold
     #[command(subcommand)]

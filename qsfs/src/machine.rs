@@ -18,6 +18,7 @@ mod join;
 mod kits;
 mod options;
 mod questions;
+mod recover;
 mod services;
 mod setup;
 mod supervisor;
@@ -27,6 +28,7 @@ pub(crate) use arguments::{InitArguments, JoinArguments};
 pub(crate) use file::Machine;
 pub(crate) use init::run as init;
 pub(crate) use join::run as join;
+pub(crate) use recover::{RecoverMirrorArguments, run as recover_mirror};
 pub(crate) use services::StoppedMetad;
 
 /// The directory with the data of the packaged services.

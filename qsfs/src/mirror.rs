@@ -1,9 +1,11 @@
 //! `qsfs mirror`: copies a volume to a directory or a bucket, once or for as long as it runs.
 
+mod inside;
 mod unpushed;
 
 use crate::exit::CommandError;
 use crate::output::{notice, print, print_json, printable};
+use crate::recover::mirror::has_head;
 use crate::units::{self, parse_duration};
 use crate::{progress, shutdown_signals};
 use anyhow::Context as _;
@@ -213,6 +215,9 @@ pub(crate) async fn run(arguments: MirrorArguments, cluster: Option<&Path>) -> a
     let (metad, identity) = connect(cluster, &stop)?;
     let volume = metad.volume(&arguments.volume).await?;
     let address = address.above(volume.id);
+    if let MirrorAddress::Directory(dir) = &address {
+        inside::check(dir, identity.current().cluster()).await?;
+    }
     let place = place_of(address.clone(), arguments.credentials.as_deref())?;
     let options = arguments.options(&address, &place);
     let mirror = Mirror::new(place, volume.id, arguments.upload_limit.clone()).map_err(failure)?;
@@ -235,6 +240,13 @@ pub(crate) async fn run(arguments: MirrorArguments, cluster: Option<&Path>) -> a
     let summary = copied
         .context("interrupted; the same command continues the copy")?
         .map_err(failure)?;
+    if summary.state.is_some() && !has_head(&metad.volume(&arguments.volume).await?) {
+        let text = format!(
+            "volume {} has no state to copy, so the mirror was left as it is; let `qsfs recover mirror` end first",
+            arguments.volume
+        );
+        return Err(CommandError::new(ErrorKind::FindingsRemain, text).into());
+    }
     let report = shown.report();
     let unpushed = UnpushedChanges::ask(&metad, &arguments.volume).await;
     match arguments.json {
@@ -250,7 +262,7 @@ pub(crate) async fn run(arguments: MirrorArguments, cluster: Option<&Path>) -> a
     if let Some(unpushed) = unpushed {
         notice(&unpushed.describe());
     }
-    if !summary.left_out.is_empty() {
+    if !summary.left_out.is_empty() || summary.unrecorded > 0 {
         let text = format!(
             "{}. All other data is copied, and a later run adds what has come back",
             report.problem
@@ -345,7 +357,7 @@ fn describe(
     }
     if report.held_states > 0 {
         text += &format!(
-            "note: the mirror keeps {} beyond --keep, because the volume has shrunk to less than half; if that was \
+            "note: the volume has shrunk to less than half, so the mirror keeps {} beyond --keep; if that was \
              intended, run this once with --accept-shrink\n",
             counted(report.held_states, "state")
         );
@@ -356,7 +368,7 @@ fn describe(
             counted(summary.states_before_gaps, "state")
         );
     }
-    let part = match summary.left_out.is_empty() {
+    let part = match summary.left_out.is_empty() && summary.unrecorded == 0 {
         true => unpushed.map_or("the present", |_| "the last push"),
         false => "an incomplete copy",
     };
@@ -381,6 +393,7 @@ fn summary_json(
     shown["copied_bytes"] = json!(summary.copied_bytes);
     shown["spare_bytes"] = json!(summary.spare_bytes);
     shown["left_out_datafiles"] = json!(summary.left_out);
+    shown["unrecorded_datafiles"] = json!(summary.unrecorded);
     shown["states_before_gaps"] = json!(summary.states_before_gaps);
     shown["checked_bytes"] = json!(summary.checked_bytes);
     shown["expired_states"] = json!(summary.expired_states);

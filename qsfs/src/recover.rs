@@ -6,16 +6,19 @@
 
 pub(crate) mod directories;
 mod former_authority;
+pub(crate) mod mirror;
 pub(crate) mod source;
 mod unread;
 mod volume_planner;
 
+use crate::disks::FormerKeys;
 use crate::disks::find::{FoundBackend, check_outside};
+use crate::machine::{self, RecoverMirrorArguments};
 use crate::metad::{NodeArguments, backup};
 use crate::output::{print, printable};
 use crate::progress;
 use anyhow::{Context as _, bail};
-use clap::Args;
+use clap::{Args, Subcommand};
 use qsfs_admin::CommandError;
 use qsfs_metad::label::ClusterLabel;
 use qsfs_metad::state::kv::MemoryKv;
@@ -34,8 +37,17 @@ use std::path::Path;
 use unread::UnreadBackends;
 use volume_planner::VolumePlanner;
 
+#[derive(Debug, Subcommand)]
+enum OtherSource {
+    /// Make a working cluster from a mirror and the recovery kit, after all disks were lost
+    Mirror(Box<RecoverMirrorArguments>),
+}
+
 #[derive(Debug, Args)]
+#[command(args_conflicts_with_subcommands = true, subcommand_negates_reqs = true)]
 pub(crate) struct RecoverArguments {
+    #[command(subcommand)]
+    other_source: Option<OtherSource>,
     /// The directories of the backends whose agents do not run; otherwise HOST:PORT of any agent, or the directory of
     /// any backend
     #[arg(long, value_name = "SOURCE", num_args = 1.., required = true)]
@@ -43,7 +55,9 @@ pub(crate) struct RecoverArguments {
     #[command(flatten)]
     keys: LabelKeys,
     #[command(flatten)]
-    node: NodeArguments,
+    former_keys: FormerKeys,
+    #[command(flatten)]
+    node: Option<NodeArguments>,
     /// Carry out the plan; without this option it is only printed
     #[arg(long)]
     apply: bool,
@@ -53,8 +67,14 @@ pub(crate) struct RecoverArguments {
 }
 
 pub(crate) async fn run(arguments: RecoverArguments, cluster: Option<&Path>) -> anyhow::Result<()> {
+    if let Some(OtherSource::Mirror(arguments)) = arguments.other_source {
+        return Box::pin(machine::recover_mirror(*arguments, cluster)).await;
+    }
+    let node = arguments
+        .node
+        .context("the new metadata node needs --location")?;
     let sources = Sources::find(&arguments.from_backends)?;
-    check_outside(&arguments.node.data(), &sources.directories)?;
+    check_outside(&node.data(), &sources.directories)?;
     let mut label = arguments.keys.open(&sources, cluster).await?;
     let answering = label.answering_metads().await?;
     if !answering.is_empty() {
@@ -64,11 +84,17 @@ pub(crate) async fn run(arguments: RecoverArguments, cluster: Option<&Path>) -> 
             answering.join(", ")
         );
     }
-    let work_dir = open_work_dir(&arguments.node.data(), &label)?;
+    let work_dir = open_work_dir(&node.data(), &label)?;
+    let mut kits = arguments.keys.kits()?;
+    if arguments.former_keys.trust_former_keys {
+        for kit in &mut kits {
+            kit.key = kit.key.for_earlier_states();
+        }
+    }
     let planned = make_plan(
         &label,
         &sources.directories,
-        &arguments.keys.kits()?,
+        &kits,
         &work_dir,
         arguments.accept_loss,
     )
@@ -81,7 +107,7 @@ pub(crate) async fn run(arguments: RecoverArguments, cluster: Option<&Path>) -> 
         unread,
         without_agents,
     } = planned?;
-    backup::warn_of_new_address(&label, &arguments.node)?;
+    backup::warn_of_new_address(&label, &node)?;
     let consent = Consent {
         apply: arguments.apply,
         accept_loss: arguments.accept_loss,
@@ -91,6 +117,9 @@ pub(crate) async fn run(arguments: RecoverArguments, cluster: Option<&Path>) -> 
         ..consent
     };
     let has_loss = matches!(plan.decide(without_consent), Decision::Refuse);
+    if has_loss && kits.iter().any(|kit| kit.key.retired().count > 0) {
+        print(&format!("{}\n", FormerKeys::ADVICE))?;
+    }
     match plan.decide(consent) {
         Decision::Refuse => {
             Err(CommandError::new(ErrorKind::FindingsRemain, unread.advice()).into())
@@ -102,7 +131,7 @@ pub(crate) async fn run(arguments: RecoverArguments, cluster: Option<&Path>) -> 
             let file = scratch.join("backup");
             label.set_unrecorded(plan.unrecorded());
             write_backup(&label, plan, history, &file)?;
-            backup::apply(file, &arguments.node, &arguments.keys, cluster).await?;
+            backup::apply(file, &node, &arguments.keys, cluster).await?;
             if without_agents {
                 print(
                     "then start the agents. If this machine was installed again, it takes its disks back with `qsfs \

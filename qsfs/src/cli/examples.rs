@@ -120,6 +120,8 @@ mirror photos /mnt/usb/qsfs
 mirror photos s3://my-bucket/qsfs --credentials bucket.env --follow
 extract --kit photos.kit --from /mnt/disk1 --from /mnt/disk2 --to restored
 recover --from-backends /disks/a /disks/b --kit photos.kit --location home
+recover mirror /mnt/usb/qsfs --kit photos.kit --disk /disks/a --disk /disks/b --location home
+recover mirror s3://my-bucket/qsfs --credentials bucket.env --kit documents.kit
 kubernetes secrets --authority /var/lib/qsfs/metad --namespace qsfs
 kubernetes certificate --authority /var/lib/qsfs/metad --to cluster.toml
 key rotate /mnt/photos --new-kit photos-new.kit --apply

@@ -49,6 +49,8 @@ pub(crate) struct Machine {
     pub(super) outdated: BTreeSet<Service>,
     /// Where `qsfs init` writes the recovery kit.
     pub(super) kit: Option<PathBuf>,
+    /// Set if `qsfs recover mirror` has set the machine up.
+    pub(super) recovery: Option<RecoveryStage>,
     /// The retention that `qsfs init` has last set.
     pub(super) retain_ms: Option<u64>,
     pub(super) mount: Option<PathBuf>,
@@ -61,6 +63,14 @@ pub(crate) struct Machine {
     pub(super) applied: AppliedQuiet,
     /// The disks that the set-up was given. The agent knows what has become of them.
     pub(super) backends: Vec<PlannedBackend>,
+}
+
+/// Whether the volume has come back from its mirror.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(super) enum RecoveryStage {
+    Unfinished,
+    Done,
 }
 
 /// A backend, and the disk that the user has given for it.

@@ -1,7 +1,7 @@
 //! `qsfs init`: create a cluster on this machine, with its disks and a mounted volume.
 
 use super::arguments::{InitArguments, choose_address};
-use super::file::Machine;
+use super::file::{Machine, RecoveryStage};
 use super::setup::Setup;
 use super::{checks, disks, kits, questions};
 use crate::output::notice;
@@ -20,6 +20,10 @@ const DEFAULT_VOLUME: &str = "files";
 
 pub(crate) async fn run(arguments: InitArguments, cluster: Option<&Path>) -> anyhow::Result<()> {
     let mut setup = Setup::open(&arguments.machine, true, cluster).await?;
+    ensure!(
+        setup.machine.recovery != Some(RecoveryStage::Unfinished) || !setup.machine.metad_exists(),
+        "this machine is recovering its volume from a mirror; repeat `qsfs recover mirror` instead"
+    );
     decide(&mut setup, &arguments)?;
     let new_kit = read_new_kit(&mut setup, &arguments)?;
     let retain_ms = new_retention(&mut setup, &arguments);
@@ -28,16 +32,10 @@ pub(crate) async fn run(arguments: InitArguments, cluster: Option<&Path>) -> any
     }
     let steps = async |setup: &mut Setup| {
         if !setup.machine.metad_exists() {
-            bootstrap(setup, &arguments).await?;
+            let options = bootstrap_options(&setup.machine)?;
+            qsfs_metad::internal::bootstrap_with(options, arguments.signatures, 0).await?;
         }
-        setup.start_metad().await?;
-        if check_name(&setup.machine, &arguments).is_err() {
-            setup.follow_name().await?;
-            check_name(&setup.machine, &arguments)?;
-        }
-        setup.start_agent(None).await?;
-        let admin = setup.admin()?;
-        setup.wait_for_backends(&admin).await?;
+        let admin = start_node(setup, &arguments).await?;
         let kit = match setup.machine.volume_id {
             Some(id) => find_kit(setup, &admin, id, new_kit).await,
             None => {
@@ -46,24 +44,50 @@ pub(crate) async fn run(arguments: InitArguments, cluster: Option<&Path>) -> any
                 Ok(kit)
             }
         };
-        if let Some((volume, retain_ms)) = setup.machine.volume_id.zip(retain_ms) {
-            admin
-                .apply(Mutation::SetRetention { volume, retain_ms })
-                .await?;
-            setup.machine.retain_ms = Some(retain_ms);
-        }
-        setup.machine.save()?;
-        match kit {
-            // A machine that only stores data needs neither its first volume nor a key.
-            Err(_) if setup.machine.volume_services().is_empty() => Ok(()),
-            kit => setup.start_volume(&kit?).await,
-        }
+        start_volume(setup, &admin, kit, retain_ms).await
     };
     setup.run(steps).await
 }
 
+/// Starts the metadata node and the agent, and returns a connection as the admin.
+pub(super) async fn start_node(
+    setup: &mut Setup,
+    arguments: &InitArguments,
+) -> anyhow::Result<ClusterConnection> {
+    setup.start_metad().await?;
+    if check_name(&setup.machine, arguments).is_err() {
+        setup.follow_name().await?;
+        check_name(&setup.machine, arguments)?;
+    }
+    setup.start_agent(None).await?;
+    let admin = setup.admin()?;
+    setup.wait_for_backends(&admin).await?;
+    Ok(admin)
+}
+
+/// Sets the retention, and starts the mount and the gateway.
+pub(super) async fn start_volume(
+    setup: &mut Setup,
+    admin: &ClusterConnection,
+    kit: anyhow::Result<RecoveryKit>,
+    retain_ms: Option<u64>,
+) -> anyhow::Result<()> {
+    if let Some((volume, retain_ms)) = setup.machine.volume_id.zip(retain_ms) {
+        admin
+            .apply(Mutation::SetRetention { volume, retain_ms })
+            .await?;
+        setup.machine.retain_ms = Some(retain_ms);
+    }
+    setup.machine.save()?;
+    match kit {
+        // A machine that only stores data needs neither its first volume nor a key.
+        Err(_) if setup.machine.volume_services().is_empty() => Ok(()),
+        kit => setup.start_volume(&kit?).await,
+    }
+}
+
 /// Returns the retention to set. A value that is only repeated must not undo a later `qsfs volume set`.
-fn new_retention(setup: &mut Setup, arguments: &InitArguments) -> Option<u64> {
+pub(super) fn new_retention(setup: &mut Setup, arguments: &InitArguments) -> Option<u64> {
     let machine = &mut setup.machine;
     let retain_ms = units::millis(arguments.retain?);
     if machine.retain_ms != Some(retain_ms) || machine.volume_id.is_none() {
@@ -122,7 +146,7 @@ fn check_name(machine: &Machine, arguments: &InitArguments) -> anyhow::Result<()
     Ok(())
 }
 
-fn decide(setup: &mut Setup, arguments: &InitArguments) -> anyhow::Result<()> {
+pub(super) fn decide(setup: &mut Setup, arguments: &InitArguments) -> anyhow::Result<()> {
     let machine = &mut setup.machine;
     machine.has_metad = true;
     arguments.machine.apply_place(machine)?;
@@ -154,7 +178,7 @@ fn decide(setup: &mut Setup, arguments: &InitArguments) -> anyhow::Result<()> {
         };
         machine.kit = Some(std::path::absolute(dir.join(format!("{volume}.kit")))?);
         (machine.volume, machine.mount, machine.mount_as) = (Some(volume), None, None);
-        machine.volume_id = None;
+        (machine.volume_id, machine.recovery) = (None, None);
         machine.mount_options = None;
     }
     if let Some(kit) = arguments
@@ -167,7 +191,7 @@ fn decide(setup: &mut Setup, arguments: &InitArguments) -> anyhow::Result<()> {
     arguments.machine.apply_mount(machine, true)
 }
 
-async fn check(setup: &Setup) -> anyhow::Result<()> {
+pub(super) async fn check(setup: &Setup) -> anyhow::Result<()> {
     let machine = &setup.machine;
     checks::own_clock()?;
     checks::listen(machine).await?;
@@ -196,10 +220,9 @@ async fn check(setup: &Setup) -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn bootstrap(setup: &Setup, arguments: &InitArguments) -> anyhow::Result<()> {
-    let machine = &setup.machine;
+pub(super) fn bootstrap_options(machine: &Machine) -> anyhow::Result<BootstrapOptions> {
     let addresses = machine.metad_addresses();
-    let options = BootstrapOptions {
+    Ok(BootstrapOptions {
         name: machine
             .name
             .parse()
@@ -212,9 +235,7 @@ async fn bootstrap(setup: &Setup, arguments: &InitArguments) -> anyhow::Result<(
         certificate_life: None,
         volume_grace: None,
         agent_tokens: 0,
-    };
-    qsfs_metad::internal::bootstrap_with(options, arguments.signatures, 0).await?;
-    Ok(())
+    })
 }
 
 /// Returns the kit of the volume that an earlier run has created.

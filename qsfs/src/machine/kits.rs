@@ -15,15 +15,18 @@ pub(super) fn may_write(kit: &RecoveryKit) -> bool {
     !kit.identity.peer().is_read_only()
 }
 
-/// Whether `kit` offers more than `kept`: another key, or the same key with the right to write or a newer authority.
-/// An old kit that stays in the command of a container never does.
+/// Whether `kit` offers more than `kept`: another key, or the same key with the right to write, a newer authority
+/// or more retired keys. An old kit that stays in the command of a container never does.
 pub(super) fn improves(kit: &RecoveryKit, kept: &RecoveryKit) -> bool {
     let gains_writing = may_write(kit)
         && !may_write(kept)
         && !kept.identity.has_newer_authority_than(&kit.identity);
     let has_better_certificate =
         gains_writing || kit.identity.has_newer_authority_than(&kept.identity);
-    !kept.has_key_of(kit) || (kit.has_key_of(kept) && has_better_certificate)
+    let retires_more = kit.key.retired() > kept.key.retired()
+        && may_write(kit) >= may_write(kept)
+        && !kept.identity.has_newer_authority_than(&kit.identity);
+    !kept.has_key_of(kit) || (kit.has_key_of(kept) && (has_better_certificate || retires_more))
 }
 
 fn better(kept: RecoveryKit, other: RecoveryKit) -> RecoveryKit {
@@ -99,7 +102,7 @@ impl SavedKits {
         // After a rename, a mount takes any copy that has the id of its volume.
         for (path, kept) in self.all() {
             if kit.has_key_of(&kept) && improves(kit, &kept) {
-                kit.save(&path)?;
+                kit.update_copy(&path)?;
             }
             is_saved |= kit.has_key_of(&kept) || kept.has_key_of(kit);
         }
@@ -110,6 +113,15 @@ impl SavedKits {
         }
         Ok(())
     }
+}
+
+/// Saves the kit of any volume of a cluster for this user.
+pub(super) fn keep_for(context: &Context, kit: &RecoveryKit) -> anyhow::Result<()> {
+    let saved = SavedKits {
+        state_dir: connection::state_dir(context)?,
+        name: kit.volume.clone(),
+    };
+    saved.keep(kit)
 }
 
 pub(super) fn save_in_new_dir(kit: &RecoveryKit, path: &Path) -> anyhow::Result<()> {

@@ -118,6 +118,7 @@ impl Sources {
         for path in names.iter().map(Path::new).filter(|path| is_path(path)) {
             // A disk that is not there must not pass for an empty one, even if another source has the label.
             if !path.is_file() && !path.join(LABEL_FILE).is_file() {
+                find::refuse_mirror(path)?;
                 find::add_new(&mut directories, find::in_all(&[path.to_owned()])?);
             } else if path.is_dir() {
                 find::add_new(&mut directories, find::below(path)?);

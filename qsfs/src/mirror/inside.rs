@@ -1,0 +1,56 @@
+//! Refuses a directory that would be lost together with the cluster.
+
+use crate::exit::CommandError;
+use crate::output::notice;
+use qsfs_agent::internal::MARKER_FILE;
+use qsfs_fuse_client::internal::MountId;
+use qsfs_proto::ErrorKind;
+use qsfs_volume::control::{self, requests};
+use qsfs_volume::state::ClientFile;
+use qsfs_volume::store::layout::StateDir;
+use qsfs_zstor::id::ClusterId;
+use std::path::Path;
+
+/// Returns whether the mount that has this directory is of this cluster, if this user can find that out.
+async fn is_of_cluster(dir: &Path, cluster: ClusterId) -> Option<bool> {
+    let socket = control::find(dir).ok()?.socket;
+    // The default state directories are named after their cluster.
+    if socket.iter().any(|name| *name == *cluster.to_string()) {
+        return Some(true);
+    }
+    let report = control::Client::new(socket)
+        .call(requests::Report)
+        .await
+        .ok()?;
+    let file = ClientFile::load(&StateDir::new(report.state_dir)).ok()??;
+    Some(file.cluster() == cluster.to_string())
+}
+
+pub(super) async fn check(target: &Path, cluster: ClusterId) -> Result<(), CommandError> {
+    let refuse = |place: &str| {
+        let text = format!(
+            "{} lies in {place}, so it would be no copy outside the cluster; choose a directory on another disk",
+            target.display()
+        );
+        Err(CommandError::new(ErrorKind::Usage, text))
+    };
+    if let Some(backend) = target
+        .ancestors()
+        .find(|dir| dir.join(MARKER_FILE).exists())
+    {
+        return refuse(&format!("the backend {}", backend.display()));
+    }
+    let existing = target.ancestors().find(|dir| dir.exists());
+    let Some(dir) = existing.filter(|dir| MountId::of(dir).is_ok_and(MountId::is_volume)) else {
+        return Ok(());
+    };
+    match is_of_cluster(dir, cluster).await {
+        Some(true) => return refuse("a volume of this cluster"),
+        Some(false) => {}
+        None => notice(&format!(
+            "warning: {} lies in a volume of QSFS. If that is in this cluster, the mirror is lost together with it",
+            target.display()
+        )),
+    }
+    Ok(())
+}
