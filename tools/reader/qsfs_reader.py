@@ -182,7 +182,8 @@ KIT_HEADING = """\
 
 """
 KIT_BYTES_MAX = 1 << 20
-PAPER_LINE = re.compile(r"(\d+)(version|name|volume|keyid|key|cluster|node|checksum)(.+)/(\w{4})", re.IGNORECASE)
+PAPER_LABELS = "version|name|volume|keyid|key|retired|cluster|node|checksum"
+PAPER_LINE = re.compile(rf"(\d+)({PAPER_LABELS})(.+)/(\w{{4}})", re.IGNORECASE)
 
 
 @dataclass(frozen=True)
@@ -190,14 +191,19 @@ class Kit:
     volume: bytes
     # The newest key comes first.
     keys: tuple[bytes, ...] = field(repr=False)
+    # Still older keys. Whoever has stolen one can forge data, so they open only labels, unless the user trusts them.
+    retired: tuple[bytes, ...] = field(default=(), repr=False)
 
 
-def make_kit(volume: str, keys: str) -> Kit:
-    """Takes hexadecimal digits, with the oldest key first."""
+def make_kit(volume: str, keys: str, retired: str) -> Kit:
+    """Takes hexadecimal digits, with the oldest key first, and the retirement as COUNT-EPOCH or an empty text."""
     volume, keys = "".join(volume.split()), "".join(keys.split())
     if not re.fullmatch("[0-9a-fA-F]{32}", volume) or not re.fullmatch("([0-9a-fA-F]{64})+", keys):
         raise Fatal("The kit has no valid volume id and key. Give --kit the recovery kit, or another copy of it.")
-    return Kit(bytes.fromhex(volume), tuple(map(bytes.fromhex, reversed(re.findall(".{64}", keys)))))
+    newest_first = tuple(map(bytes.fromhex, reversed(re.findall(".{64}", keys))))
+    count = re.match(r"\d+", retired)
+    trusted = max(1, len(newest_first) - (int(count[0]) if count else 0))
+    return Kit(bytes.fromhex(volume), newest_first[:trusted], newest_first[trusted:])
 
 
 def kit_checksum(text: str) -> str:
@@ -222,7 +228,8 @@ def parse_kit_file(text: str, report: Report) -> Kit:
     fields = dict(re.findall(r"""^ *(\w+) *= *["']?([\w ]*)""", before_identity, re.MULTILINE))
     if intact and fields.get("version") not in ("1", "2", "3"):
         raise Fatal(f"The kit has an unknown version. {NEWER_FORMAT}")
-    kit = make_kit(fields.get("volume_id", ""), fields.get("former_keys", "") + fields.get("key", ""))
+    keys = fields.get("former_keys", "") + fields.get("key", "")
+    kit = make_kit(fields.get("volume_id", ""), keys, fields.get("retired_keys", ""))
     if not intact:
         # Trying it does no harm, because a wrong key authenticates nothing.
         report.note("The kit does not match its checksum. If it opens nothing, use another copy of it.")
@@ -251,9 +258,9 @@ def parse_paper_kit(lines: Mapping[int, tuple[str, str]]) -> Kit:
     values: dict[str, str] = defaultdict(str)
     for _, (label, value) in sorted(lines.items()):
         values[label] += value
-    if values["version"] != "4":
+    if values["version"] not in ("4", "5"):
         raise Fatal(f"The paper kit has an unknown version. {NEWER_FORMAT}")
-    return make_kit(values["volume"], values["key"])
+    return make_kit(values["volume"], values["key"], values["retired"])
 
 
 def decode_kit_part(text: str) -> bytes:
@@ -695,7 +702,7 @@ def decrypt_label(sealed: bytes, kit: Kit) -> bytes:
     fields = Postcard(sealed.removeprefix(b"QSFSLAB1"))
     messages = [fields.string() for _ in range(fields.number())]
     fingerprint = messages[-1] if messages and len(messages[-1]) == 32 else b""
-    outer_keys = Kit(bytes(16), tuple(label_key(key, fingerprint) for key in kit.keys))
+    outer_keys = Kit(bytes(16), tuple(label_key(key, fingerprint) for key in kit.keys + kit.retired))
     for message in messages[1:]:
         inner_key = decrypt_message(message, outer_keys)
         if inner_key and (plaintext := decrypt_message(messages[0], Kit(bytes(16), (inner_key,)))):
@@ -1813,6 +1820,7 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("--snapshot", type=os.fsencode, metavar="NAME", help="read this snapshot, not the present")
     parser.add_argument("--state", type=int, metavar="NUMBER", help="read this state of a mirror, not the newest")
     parser.add_argument("--journal", type=int, metavar="NUMBER", help="read disks only up to the end of this journal")
+    parser.add_argument("--trust-former-keys", action="store_true", help="accept data with keys that the kit retires")
     output = parser.add_mutually_exclusive_group(required=True)
     output.add_argument("--to", type=Path, metavar="DIR", help="write the files into this new directory")
     output.add_argument("--list", action="store_true", help="print the paths, without reading any contents")
@@ -1821,6 +1829,10 @@ def parse_arguments() -> argparse.Namespace:
 
 def open_volume(options: argparse.Namespace, report: Report) -> Namespace:
     kit = read_kit(options.kit, report)
+    if options.trust_former_keys or options.state is not None or options.journal is not None:
+        kit = Kit(kit.volume, kit.keys + kit.retired)
+    elif kit.retired:
+        report.note("The kit retires its former keys. Data that still has one is read only with --trust-former-keys.")
     places = Places()
     for directory in options.sources:
         places.search(directory.resolve(strict=True), kit.volume, report)

@@ -191,7 +191,12 @@ class Changes(ReaderTest):
         former = {*self.specimen.pushed("meta"), *self.specimen.pushed("data")}
         self.specimen.run(f"key rotate ./mnt --new-kit {kit_name} --apply")
         self.kit = self.specimen.dir / kit_name
-        self.specimen.run("key reencrypt ./mnt")
+        self.specimen.run(f"key reencrypt ./mnt --new-kit {kit_name}")
+        paper = self.specimen.dir / "paper.txt"
+        paper.write_text(self.specimen.run(f"key print-kit --kit {kit_name}"))
+        for path in (self.kit, paper):
+            kit = reader.read_kit([path], QuietReport())
+            self.assertEqual((len(kit.keys), len(kit.retired)), (1, 1))
         wait_for("the deletions", lambda: all(former.isdisjoint(datafiles_on(disk)) for disk in self.disks.iterdir()))
 
     def test_all_kinds_of_changes_survive_snapshots_checkpoints_and_restores(self) -> None:
