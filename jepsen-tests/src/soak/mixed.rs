@@ -13,6 +13,7 @@
 //!   why it has stopped, and then all that it still returns is of one earlier state.
 //! - In the end, the disks of two locations and the kit give all files and snapshots.
 //! - Then the whole cluster is deleted, and every state of the mirror is complete.
+//! - Another cluster recovers the volume from the mirror, and its next copy uploads only what is new.
 
 mod admin;
 mod age;
@@ -185,6 +186,7 @@ pub fn run(options: &MixedOptions) -> anyhow::Result<MixedReport> {
     soak.check_at_the_end()
         .and_then(|()| soak.check_extraction())
         .and_then(|()| soak.check_mirror())
+        .and_then(|()| soak.check_recovery())
         .with_context(|| format!("seed {seed}, at the end"))?;
     soak.has_passed = true;
     Ok(soak.report)

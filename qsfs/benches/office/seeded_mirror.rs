@@ -1,7 +1,7 @@
-//! The memory of a copier with many records. The objects are written into the mirror directly, as if from another disk,
+//! The memory of a copier, and of a recovery from its mirror, with many records. The objects are written into the mirror directly, as if from another disk,
 //! and have no shards. That saves the hour that it takes to store and copy a million of them.
 
-use super::{RECORDS_PER_COMMIT, become_writer, measure};
+use super::{RECORDS_PER_COMMIT, become_writer, measure, peak_mib};
 use anyhow::Result;
 use qsfs_jepsen_tests::losses::{Backends, ThreeLocations};
 use qsfs_proto::api::Mutation;
@@ -86,5 +86,30 @@ pub(crate) fn run(cluster: &mut ThreeLocations, records: u64) -> Result<()> {
         cluster,
         "`qsfs mirror`, with a listing, 200 MiB of uploads, a state and a check",
         "mirror files ~/usb",
-    )
+    )?;
+    let (mirror, kit) = (cluster.path("usb"), cluster.path("files.kit"));
+    for name in [cluster.metads.clone(), cluster.agents.clone()].concat() {
+        cluster.kill(&name);
+    }
+    let mut new = ThreeLocations::start(env!("CARGO_BIN_EXE_qsfs").as_ref());
+    new.run("umount ~/mnt").ok();
+    // Only processes that name the directory of the cluster are measured.
+    new.shell(&format!(
+        "ln -s {} usb; cp {} lost.kit",
+        mirror.display(),
+        kit.display()
+    ));
+    measure(
+        &new,
+        "`qsfs recover mirror`",
+        "recover mirror ~/usb --kit ~/lost.kit --volume back",
+    )?;
+    for (what, names) in [("a metadata node", &new.metads), ("an agent", &new.agents)] {
+        let peak = names.iter().map(|name| peak_mib(new.pid(name))).max();
+        println!(
+            "| highest memory of {what} meanwhile | {} MiB |",
+            peak.unwrap_or(0)
+        );
+    }
+    Ok(())
 }

@@ -7,7 +7,7 @@ mod album;
 mod household;
 mod losing_side;
 mod lost_changes;
-mod machine;
+pub(crate) mod machine;
 mod released;
 mod roles;
 mod second_home;

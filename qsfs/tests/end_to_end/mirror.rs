@@ -6,6 +6,8 @@ mod damage;
 mod mishaps;
 mod proxy;
 mod servers;
+mod targets;
+mod way_back;
 
 use crate::filled_cluster::assert_has;
 use crate::harness::{PROGRAM, daemons, patient_cluster};

@@ -55,7 +55,8 @@ impl MixedSoak {
 
     pub(super) fn reencrypt(&self) {
         self.say("  all data is encrypted again");
-        self.qsfs("key reencrypt ~/mnt").ok();
+        self.qsfs(format_args!("key reencrypt ~/mnt --new-kit {}", self.kit))
+            .ok();
     }
 
     /// A handover to a standby with the former key may be refused, but must leave a writer.

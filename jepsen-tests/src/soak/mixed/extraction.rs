@@ -54,7 +54,7 @@ impl MixedSoak {
             "extract --kit {}{from} --to ~/extracted / .snapshots",
             self.kit
         );
-        let output = self.qsfs(line);
+        let output = self.with_needed_keys(|keys| self.qsfs(format_args!("{line} {keys}")));
         // The tail makes up for a push that the kill has interrupted. A checkpoint looks like a lost journal then.
         let is_interrupted =
             output.code == 14 && output.stdout.contains("the last push was interrupted");

@@ -1,11 +1,12 @@
 //! The mirror of the volume. One copier follows it through every event, and is killed after each. A second copier adds
 //! a state to the same directory whenever the volume is known to equal the model.
 
-use super::MixedSoak;
 use super::checks::compare_state;
 use super::machine::open_log;
+use super::{CLUSTER, MixedSoak};
 use crate::dev_cluster::shell;
 use crate::soak::model::VolumeModel;
+use crate::{CommandOutput, DevCluster, DevOptions};
 use anyhow::{Context as _, ensure};
 use serde_json::Value;
 use std::collections::BTreeMap;
@@ -72,10 +73,8 @@ impl MixedSoak {
     pub(super) fn check_mirror(&mut self) -> anyhow::Result<()> {
         self.mirror.kill_follower();
         shell(self.cluster().data(), "rm -rf agent-*/data metad-*/data");
-        let listing = self.qsfs(format_args!(
-            "extract --kit {} --from ~/mirror --list --json",
-            self.kit
-        ));
+        let list = format!("extract --kit {} --from ~/mirror --list --json", self.kit);
+        let listing = self.with_needed_keys(|keys| self.qsfs(format_args!("{list} {keys}")));
         let listing: Value = serde_json::from_str(&listing.ok().stdout)?;
         let states = listing["listing"]["states"]
             .as_array()
@@ -115,6 +114,70 @@ impl MixedSoak {
                     .with_context(|| format!("state {number} of the mirror"))?;
             }
         }
+        Ok(())
+    }
+
+    /// Runs a command that reads without a cluster. After a rollback or a restore, the volume may have data with a
+    /// retired key again, and the command must then say how to read it.
+    pub(super) fn with_needed_keys(&self, run: impl Fn(&str) -> CommandOutput) -> CommandOutput {
+        const OPTION: &str = "--trust-former-keys";
+        let output = run("");
+        if output.code == 0 || !output.stderr.contains(OPTION) {
+            return output;
+        }
+        self.say("  the former keys are trusted");
+        run(OPTION)
+    }
+
+    /// Recovers the newest state into another cluster, which then continues the mirror.
+    pub(super) fn check_recovery(&self) -> anyhow::Result<()> {
+        const NEW_BYTES: u64 = 100_000;
+        // The follower may have added a state with a part of the last changes, which has no model.
+        let (number, model) = self
+            .mirror
+            .models
+            .last_key_value()
+            .context("the mirror has no state")?;
+        let arguments: Vec<_> = CLUSTER.split_whitespace().collect();
+        let new = DevCluster::start(self.cluster().binary().path(), DevOptions::with(&arguments));
+        let mirror = self.path("~/mirror");
+        let (mirror, kit) = (mirror.display(), self.path(&self.kit));
+        let line = format!(
+            "recover mirror {mirror} --kit {} --state {number} --volume back",
+            kit.display()
+        );
+        let recovered = self
+            .with_needed_keys(|keys| new.run(&format!("{line} {keys}")))
+            .ok();
+        self.say(format_args!(
+            "  {}",
+            recovered.stdout.lines().nth(2).unwrap_or_default()
+        ));
+        let mount = new.scratch("back");
+        new.run("mount back ~/back --compaction-limit pause").ok();
+        compare_state(&mount, model).context("the recovered volume")?;
+        shell(
+            &mount,
+            &format!("head -c {NEW_BYTES} /dev/urandom > after-the-recovery"),
+        );
+        let objects = || {
+            let found = shell(
+                self.cluster().base(),
+                "find mirror -name 'data-*' -printf '%s\\n'",
+            );
+            found.lines().flat_map(str::parse::<u64>).sum::<u64>()
+        };
+        let before = objects();
+        new.run(&format!("mirror back {mirror}")).ok();
+        let uploaded = objects() - before;
+        self.say(format_args!(
+            "  the next copy has uploaded {uploaded} bytes of contents"
+        ));
+        ensure!(
+            (NEW_BYTES..NEW_BYTES * 11 / 10).contains(&uploaded),
+            "{uploaded} bytes were uploaded for {NEW_BYTES} new ones"
+        );
+        new.run("umount ~/back").ok();
         Ok(())
     }
 }

@@ -15,7 +15,7 @@ use std::fs;
 const ACCESS: &str = "--credentials ~/bucket.ini";
 
 /// Serves a second volume of the cluster, with the bucket `copies`.
-fn start_gateway(cluster: &DevCluster) -> (GatewayProcess, S3Credentials) {
+pub(super) fn start_gateway(cluster: &DevCluster) -> (GatewayProcess, S3Credentials) {
     cluster
         .run("volume create store --policy 2+1 --kit ~/store.kit")
         .ok();

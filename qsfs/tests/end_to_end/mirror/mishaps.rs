@@ -11,7 +11,7 @@ use std::path::PathBuf;
 use std::process::Command;
 
 /// Unmounts a disk when the test ends.
-struct MountedDisk(PathBuf);
+pub(super) struct MountedDisk(pub(super) PathBuf);
 
 impl Drop for MountedDisk {
     fn drop(&mut self) {
@@ -103,4 +103,68 @@ fn a_full_disk_swapped_objects_and_a_wiped_target_are_repaired_or_reported() {
     mirror(&cluster, "~/usb --create");
     assert_eq!(cluster.volume().unwrap().mirrors[0].emptied_ms, 0);
     assert_extracts(&cluster, &from, "mnt");
+}
+
+/// Each of these guards came too late, or never.
+#[test]
+fn a_check_reads_the_disk_and_the_guards_work_in_time() {
+    if !is_root_to("mount a small disk") {
+        return;
+    }
+    let options = format!("{SMALL} --datafile-size 1MiB --tombstone-grace 1s");
+    let Some(cluster) = patient_cluster(&options) else {
+        return;
+    };
+    let run = |line: &str| shell(cluster.base(), line);
+    cluster.stop_snapshot_schedule();
+    rewrite(&cluster);
+
+    cluster
+        .run("volume create other --policy 2+1 --kit ~/other.kit")
+        .ok();
+    run("mkdir other");
+    cluster.run("mount other ~/other").ok();
+    for inside in [
+        cluster.base().join("other"),
+        cluster.backend_dirs().remove(0).1,
+    ] {
+        cluster
+            .run(&format!("mirror dev {}/copy", inside.display()))
+            .code_is(2)
+            .fails_naming(&["no copy outside the cluster"]);
+    }
+    cluster.run("umount ~/other").ok();
+
+    // The disk stores wrong bytes, while the page cache has the right ones.
+    run(
+        "truncate -s 32M usb.img; mkfs.ext4 -q -m 0 -b 4096 usb.img; mkdir usb; mount -o loop usb.img usb",
+    );
+    let _disk = MountedDisk(cluster.base().join("usb"));
+    mirror(&cluster, "~/usb");
+    run(
+        r#"object=$(find usb -name 'data-*' -size +1000k -print -quit); cat $object > /dev/null
+           block=$(filefrag -e $object | awk '$1 == "0:" { print $4 + 0 }')
+           dd if=/dev/zero of=usb.img bs=4096 seek=$block count=1 conv=notrunc status=none"#,
+    );
+    assert_eq!(mirror(&cluster, "~/usb --check=all")["repaired_objects"], 1);
+
+    run("rm mnt/file");
+    wait_for("the volume to shrink", || {
+        cluster.sync_in_full();
+        let bytes = cluster.volume()?.bytes;
+        holds(bytes < 1 << 20, bytes)
+    });
+    mirror(&cluster, "~/usb");
+    cluster.wait_finding("MIRROR_SHRUNK");
+
+    // Other files fill the disk to its last block.
+    run(
+        "head -c 2M /dev/urandom > mnt/new; ! cat /dev/zero > usb/films; sync -f usb; ! cat /dev/zero >> usb/films",
+    );
+    cluster.run("mirror dev ~/usb").fails_naming(&["is full"]);
+    wait_for("the space to return", || {
+        let copied = cluster.run("mirror dev ~/usb --keep 0 --accept-shrink");
+        holds(copied.code == 0, copied.stderr)
+    });
+    assert_extracts(&cluster, &format!("{KIT} --from ~/usb"), "mnt");
 }

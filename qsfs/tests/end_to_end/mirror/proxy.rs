@@ -1,6 +1,7 @@
 //! A proxy before an S3 server, which counts the requests and can disturb them.
 
 use parking_lot::Mutex;
+use std::collections::BTreeSet;
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::sync::Arc;
@@ -20,6 +21,8 @@ pub(super) enum ProxyMode {
     ArchivesData,
     /// Delivers only the spares of states, journals and checkpoints.
     DeniesOriginalNames,
+    /// Delivers so many objects with file contents, and leaves the requests for others without an answer.
+    HangsAfterData(usize),
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -66,6 +69,7 @@ struct ProxyState {
     mode: Mutex<ProxyMode>,
     traffic: Mutex<ProxyTraffic>,
     connections: AtomicUsize,
+    delivered: Mutex<BTreeSet<String>>,
 }
 
 pub(super) struct FaultyProxy {
@@ -136,6 +140,16 @@ impl ProxyState {
                 return write!(client, "{head}: {}\r\n\r\n{body}", body.len());
             }
             *self.mode.lock() = ProxyMode::Faithful;
+        }
+        if let ProxyMode::HangsAfterData(count) = mode
+            && request.contains("/data-")
+        {
+            let mut delivered = self.delivered.lock();
+            if delivered.len() >= count && !delivered.contains(&request) {
+                drop(delivered);
+                return io::copy(&mut reader, &mut io::sink()).map(drop);
+            }
+            delivered.insert(request.clone());
         }
         if let Some(ProxyFault::Status(status)) = fault {
             return write!(

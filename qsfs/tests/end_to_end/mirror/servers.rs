@@ -228,3 +228,58 @@ fn a_home_line_carries_each_byte_of_a_mirror_once() {
     );
     assert!(extracted.sent_to(C1) < BYTES * 12 / 10);
 }
+
+#[test]
+fn a_recovery_downloads_each_byte_once_on_the_slowest_line() {
+    const BYTES: u64 = 6_000_000;
+    let Some(garage) = find_server("garage") else {
+        return;
+    };
+    if !lab::is_inside("mirror::servers::a_recovery_downloads_each_byte_once_on_the_slowest_line") {
+        return;
+    }
+    let profile = "home,up=2,down=16,rtt=600,buffer=2000,loss=2";
+    let network = LabNetwork::new(&profile.parse().unwrap(), AddressPlan::Ipv4);
+    let mut cluster = LabCluster::start_with(Path::new(PROGRAM), network, "--tombstone-grace 1s");
+    cluster.patience *= 3;
+    let network = &cluster.network;
+    let server = format!("{}:3900", network.address(C1));
+    let _garage = network.on(C1, || {
+        start_garage(&garage, &cluster.home(C1).join("garage"), &server)
+    });
+    fs::write(
+        cluster.home(Ams).join("bucket.ini"),
+        credentials_text(&server, &key()),
+    )
+    .unwrap();
+    let bucket = "s3://copies --credentials bucket.ini";
+    let file = cluster.noise("file", BYTES);
+    network.with_wide_links(|| {
+        cluster.create_volume("v", "--datafile-size 1MiB");
+        let mount = cluster.mount(Ams, "v", "");
+        mount.copy(&file);
+        mount.unmount();
+        cluster.qsfs(Ams, &format!("mirror v {bucket}")).ok();
+        cluster.qsfs(Ams, "volume rm v --now --apply").ok();
+    });
+    let began = Instant::now();
+    let sent = network.count_bytes(|| {
+        cluster.wait("the recovery", || {
+            let output = cluster.qsfs(Ams, &format!("recover mirror {bucket} --kit ../v.kit"));
+            // The agents may still be deleting the former volume.
+            holds(!output.stderr.contains("being deleted"), &output.stderr).map(|()| output.ok())
+        });
+    });
+    let downloaded = sent.sent_by(C1);
+    eprintln!(
+        "{:.0?}, {downloaded} bytes from the bucket",
+        began.elapsed()
+    );
+    assert!(downloaded < BYTES * 13 / 10);
+    network.with_wide_links(|| {
+        let mount = cluster.mount(Ams, "v", "");
+        mount.evict();
+        mount.compare(&file);
+        mount.unmount();
+    });
+}
