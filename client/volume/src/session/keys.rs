@@ -270,6 +270,15 @@ impl Session {
                 self.volume.name
             )));
         }
+        let key = self.context.key.lock().clone();
+        let kit = RecoveryKit::load(&self.local().dir().kit());
+        if kit.is_ok_and(|kit| kit.key.generations().count() > key.generations().count()) {
+            return Err(MountError::Reencrypt(
+                "a rollback has brought back a key from before the last rotation, so a former kit opens all data. Run \
+                 `qsfs key rotate` again, and then repeat this command"
+                    .to_owned(),
+            ));
+        }
         if former_keys > 0 {
             self.retire_keys(former_keys).await?;
         }

@@ -53,10 +53,15 @@ impl MixedSoak {
         self.excuse_all("a key rotation");
     }
 
-    pub(super) fn reencrypt(&self) {
+    pub(super) fn reencrypt(&mut self) {
         self.say("  all data is encrypted again");
-        self.qsfs(format_args!("key reencrypt ~/mnt --new-kit {}", self.kit))
-            .ok();
+        let line = |soak: &Self| format!("key reencrypt ~/mnt --new-kit {}", soak.kit);
+        let mut output = self.qsfs(line(self));
+        if output.stderr.contains("a rollback has brought back a key") {
+            self.rotate();
+            output = self.qsfs(line(self));
+        }
+        output.ok();
     }
 
     /// A handover to a standby with the former key may be refused, but must leave a writer.
