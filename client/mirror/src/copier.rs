@@ -390,6 +390,16 @@ impl Copier {
             if self.inventory.is_empty() {
                 return Ok(());
             }
+            let mut journals = self
+                .holdings
+                .newest
+                .iter()
+                .flat_map(|state| &state.journals);
+            if !self.options.create
+                && journals.any(|journal| journal.epoch > self.inventory.volume.epoch)
+            {
+                return Err(MirrorError::Continued);
+            }
             if !self.copy_missing().await? {
                 self.inventory.forget();
             } else if self.publish().await? {

@@ -117,6 +117,13 @@ pub enum MirrorError {
     /// Another copier has announced that it deletes objects which the next state needs.
     #[error("another copier is deleting objects that the next state needs; try again in an hour")]
     Swept,
+    /// The newest state is from a writer that this cluster does not know.
+    #[error(
+        "another cluster has continued this mirror, after `qsfs recover mirror` or a takeover. Two clusters must not \
+         share a mirror, so stop the copier of one. If this cluster has the true volume, give it a new target, or run \
+         this once with --create; then do not combine this mirror with disks until those states have expired"
+    )]
+    Continued,
 }
 
 impl MirrorError {
@@ -125,6 +132,7 @@ impl MirrorError {
         match self {
             Self::Usage(_) => ErrorKind::Usage,
             Self::Metad(error) => error.kind(),
+            Self::Continued => ErrorKind::Held,
             Self::Missing(_)
             | Self::Damaged(_)
             | Self::Withheld(_)

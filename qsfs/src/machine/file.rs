@@ -51,6 +51,9 @@ pub(crate) struct Machine {
     pub(super) kit: Option<PathBuf>,
     /// Set if `qsfs recover mirror` has set the machine up.
     pub(super) recovery: Option<RecoveryStage>,
+    /// The mirrors, the kit and the state of that command. With these, it only starts the machine again.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(super) recovered_with: Vec<String>,
     /// The retention that `qsfs init` has last set.
     pub(super) retain_ms: Option<u64>,
     pub(super) mount: Option<PathBuf>,

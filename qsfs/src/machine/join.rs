@@ -169,7 +169,13 @@ async fn take_certificate(
     kit: &RecoveryKit,
     wait: Option<Duration>,
 ) -> anyhow::Result<()> {
-    let new = Context::new(present.endpoints().to_vec(), kit.identity.clone(), None);
+    let mut endpoints = present.endpoints().to_vec();
+    // A cluster that was recovered from a mirror has a new authority, and may have other addresses.
+    if kit.identity.has_newer_authority_than(present.identity()) {
+        endpoints.retain(|address| !kit.endpoints.contains(address));
+        endpoints.splice(0..0, kit.endpoints.iter().cloned());
+    }
+    let new = Context::new(endpoints, kit.identity.clone(), None);
     if let Some(refusal) = refusal_of(&new, kit, wait).await {
         return Err(refusal)
             .context("the kit is refused; an admin writes a new one with `qsfs key export-kit`");
@@ -255,11 +261,21 @@ fn check_one_cluster(
     );
     let file = setup.cluster_file()?;
     if let (Some(cluster), true) = (of_token.or(of_kit), file.exists()) {
+        let present = Context::load(&file)?;
         ensure!(
-            Context::load(&file)?.cluster() == cluster,
+            present.cluster() == cluster,
             "{} belongs to another cluster; move it away, or give another file with --cluster FILE",
             file.display()
         );
+        if token.is_some_and(|token| token.ca_hash() != present.identity().authority().fingerprint)
+        {
+            notice(&format!(
+                "the token is not used, because this machine has joined under another authority. If the cluster was \
+                 made anew from a mirror, move {} and {} away, empty the disks, and repeat this command",
+                setup.machine.data.display(),
+                file.display()
+            ));
+        }
     }
     Ok(())
 }

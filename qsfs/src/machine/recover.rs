@@ -5,19 +5,16 @@ use super::arguments::{InitArguments, MachineArguments};
 use super::file::{Machine, RecoveryStage};
 use super::setup::Setup;
 use super::{init, kits};
-use crate::recover::mirror::{MirrorSources, WithoutRoom, find_volume, has_head};
+use crate::recover::mirror::{MirrorSources, WithoutRoom, answering_nodes, find_volume, has_head};
 use crate::shutdown_signals;
 use anyhow::{Context as _, bail, ensure};
 use clap::Args;
 use qsfs_admin::ClusterConnection;
 use qsfs_proto::api::Mutation;
-use qsfs_proto::internal::{AuthorityFacts, Signatures};
+use qsfs_proto::internal::Signatures;
 use qsfs_volume::kit::RecoveryKit;
 use std::path::Path;
 use std::time::Duration;
-
-/// Time for a metadata node of the former cluster to show that it still runs.
-const ANSWER_WAIT: Duration = Duration::from_secs(3);
 
 #[derive(Debug, Args)]
 pub(crate) struct RecoverMirrorArguments {
@@ -52,15 +49,14 @@ pub(crate) async fn run(
     let saved = Machine::read(&std::path::absolute(&machine.data)?)
         .ok()
         .flatten();
-    let kit = RecoveryKit::load(&sources.kit);
-    let is_of_kit = |saved: &&Machine| {
-        kit.as_ref()
-            .ok()
-            .is_none_or(|kit| saved.volume_id == Some(kit.volume_id))
+    let is_this_recovery = |saved: &&Machine| match saved.recovery {
+        Some(RecoveryStage::Done) => saved.recovered_with == sources.words(),
+        _ => RecoveryKit::load(&sources.kit)
+            .map_or(true, |kit| saved.volume_id == Some(kit.volume_id)),
     };
     let stage = saved
         .as_ref()
-        .filter(is_of_kit)
+        .filter(is_this_recovery)
         .and_then(|saved| saved.recovery);
     let arguments = InitArguments {
         machine,
@@ -77,7 +73,9 @@ pub(crate) async fn run(
             && !arguments.machine.disks.is_empty() =>
         {
             bail!(
-                "this machine belongs to a cluster already; leave out --disk to recover the volume into that cluster"
+                "this machine belongs to a cluster already, which `qsfs init` or `qsfs join` starts. Leave out --disk to \
+                 recover a volume into that cluster; to get another state of a volume that it has, first run `qsfs \
+                 volume rm NAME --now`. If that cluster is lost, install this machine anew"
             )
         }
         None if !arguments.machine.disks.is_empty() => set_up(&sources, arguments, cluster).await,
@@ -158,6 +156,7 @@ async fn set_up(
             .await?;
         }
         setup.machine.recovery = Some(RecoveryStage::Done);
+        setup.machine.recovered_with = sources.words();
         let kit = setup
             .saved_kit()
             .context("the kit of the recovered volume was not saved");
@@ -168,13 +167,7 @@ async fn set_up(
 
 /// Two clusters with one id would confuse the machines that reach both.
 async fn check_cluster_is_lost(kit: &RecoveryKit) -> anyhow::Result<()> {
-    let answers = async |address: &String| {
-        let shown =
-            tokio::time::timeout(ANSWER_WAIT, AuthorityFacts::shown_at(address, kit.cluster)).await;
-        matches!(shown, Ok(Some(_))).then(|| address.clone())
-    };
-    let answering = futures::future::join_all(kit.endpoints.iter().map(answers)).await;
-    let answering: Vec<_> = answering.into_iter().flatten().collect();
+    let answering = answering_nodes(kit).await;
     ensure!(
         answering.is_empty(),
         "the cluster of this kit still answers at {}. If it has lost data, `qsfs fsck {} --repair --from TARGET` takes \

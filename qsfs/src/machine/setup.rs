@@ -75,8 +75,10 @@ impl Setup {
         let mut machine = match Machine::read(&data)? {
             Some(saved) if saved.is_first == is_first => saved,
             Some(saved) if saved.is_node() || saved.is_complete => bail!(
-                "this machine belongs to a cluster already, through `qsfs {}`; repeat that command instead",
-                if saved.is_first { "init" } else { "join" }
+                "this machine belongs to a cluster already, through `qsfs {}`; repeat that command instead. If that \
+                 cluster is lost, move {} and the cluster file away",
+                if saved.is_first { "init" } else { "join" },
+                data.display()
             ),
             _ if !is_first && new.metad_exists() && !new.agent_exists() => new.around_metad()?,
             _ if new.metad_exists() && !new.agent_exists() => bail!(

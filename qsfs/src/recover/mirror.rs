@@ -11,6 +11,7 @@ use qsfs_admin::{ClusterConnection, endpoints, policy};
 use qsfs_proto::ErrorKind;
 use qsfs_proto::api::{MetadError, Volume};
 use qsfs_proto::clock::format_utc;
+use qsfs_proto::internal::AuthorityFacts;
 use qsfs_proto::units::counted;
 use qsfs_recovery::internal::{ListedState, MissingDatafiles, RecoveredDatafiles, RestoreError};
 use qsfs_volume::backends::ZdbConnector;
@@ -27,6 +28,8 @@ use std::time::Duration;
 
 /// Without a terminal, the progress is printed this often.
 const PRINT_PROGRESS_EVERY: Duration = Duration::from_secs(60);
+/// Time for a metadata node of the former cluster to show that it still runs.
+const ANSWER_WAIT: Duration = Duration::from_secs(3);
 const LOOK_FOR_ROOM_EVERY: Duration = Duration::from_secs(5);
 
 /// What a recovery does if the disks are too small.
@@ -49,8 +52,8 @@ pub(crate) struct MirrorSources {
     #[arg(long, value_name = "FILE")]
     credentials: Option<PathBuf>,
     /// Take an earlier state instead of the newest one: its number, or a time (UTC)
-    #[arg(long, value_name = "STATE")]
-    state: Option<DiskState>,
+    #[arg(long, value_name = "STATE", value_parser = |text: &str| text.parse::<DiskState>().map(|_| text.to_owned()))]
+    state: Option<String>,
     #[command(flatten)]
     former_keys: FormerKeys,
     /// Name of the volume in the new cluster [default: the name in the kit]
@@ -75,6 +78,13 @@ pub(crate) struct MirrorRecovery<'a> {
 }
 
 impl MirrorSources {
+    /// Returns the arguments that decide what is recovered, as they were typed.
+    pub(crate) fn words(&self) -> Vec<String> {
+        let paths = self.targets.iter().chain([&self.kit]);
+        let paths = paths.map(|path| path.to_string_lossy().into_owned());
+        paths.chain(self.state.clone()).collect()
+    }
+
     /// Finds the state and lists its datafiles, so that a wrong target or kit is refused before anything is created.
     pub(crate) async fn open(&self) -> anyhow::Result<MirrorRecovery<'_>> {
         let mut given = GivenDisks::find(&self.kit, &self.targets, self.credentials.as_deref())?;
@@ -83,13 +93,14 @@ impl MirrorSources {
             return Err(CommandError::new(ErrorKind::Usage, text).into());
         }
         given.leave_out_disks();
-        given.choose_keys(self.former_keys, self.state);
+        let wanted = self.state.as_deref().map(str::parse).transpose()?;
+        given.choose_keys(self.former_keys, wanted);
         print(&given.overview()?)?;
         let mut kit = given.kit.clone();
         kit.volume = self.volume.clone().unwrap_or(kit.volume);
         let scratch = TemporaryDir::for_disks(None, &given)?;
         let mirrors = given.open(scratch.path())?;
-        let listed = mirrors.list_mirror_state(self.state).await;
+        let listed = mirrors.list_mirror_state(wanted).await;
         let (state, file) = listed.map_err(|error| FormerKeys::advise(&kit, error))?;
         print(&format!(
             "recovering volume {} from state {} of {}, which has {}\n",
@@ -117,6 +128,17 @@ pub(crate) async fn find_volume(
         Err(MetadError::NoSuchVolume(_)) => Ok(None),
         found => Ok(Some(found?)),
     }
+}
+
+/// Returns the addresses at which the cluster of a kit still runs.
+pub(crate) async fn answering_nodes(kit: &RecoveryKit) -> Vec<String> {
+    let answers = async |address: &String| {
+        let shown =
+            tokio::time::timeout(ANSWER_WAIT, AuthorityFacts::shown_at(address, kit.cluster)).await;
+        matches!(shown, Ok(Some(_))).then(|| address.clone())
+    };
+    let answering = futures::future::join_all(kit.endpoints.iter().map(answers)).await;
+    answering.into_iter().flatten().collect()
 }
 
 /// Whether a recovery of this volume has ended, or none is needed.
@@ -150,8 +172,21 @@ impl MirrorRecovery<'_> {
                 "another volume of the cluster is called {}; give this one a free name with --volume NAME",
                 kit.volume
             ),
+            Some(volume)
+                if volume.name != kit.volume
+                    || sources
+                        .policy
+                        .is_some_and(|one| one != volume.policy.geometry) =>
+            {
+                notice(&format!(
+                    "the volume keeps the name {} and the policy {} with which its recovery has begun",
+                    volume.name, volume.policy.geometry
+                ));
+            }
             _ => {}
         }
+        let is_same_cluster = kit.cluster == admin.context().cluster();
+        let is_rehearsal = !is_same_cluster && !answering_nodes(&kit).await.is_empty();
         let cluster: Arc<dyn Cluster> = Arc::new(admin.client().clone());
         let epoch = state.epoch();
         let known_loss = RecoveryLoss {
@@ -207,7 +242,6 @@ impl MirrorRecovery<'_> {
         };
         kit.volume = admin.client().volume_by_id(kit.volume_id).await?.name;
         kit.identity = admin.kit_identity(kit.volume_id).await?;
-        let is_same_cluster = kit.cluster == kit.identity.cluster();
         kit.cluster = kit.identity.cluster();
         kit.endpoints = endpoints::for_kit(admin, None, notice).await;
         // Each datafile was opened without the retired keys, so their retirement holds for the new cluster too.
@@ -219,7 +253,15 @@ impl MirrorRecovery<'_> {
         import
             .finish(missing.head, lost.datafiles.max(lost.is_doubtful.into()))
             .await?;
-        print(&conclusion(&kit.volume, lost, is_same_cluster))
+        print(&conclusion(&kit.volume, lost))?;
+        print(&match is_rehearsal {
+            true => format!(
+                "The cluster of your kit still runs, so this is only a rehearsal. Never let this copy write to a mirror \
+                 of the real volume, and remove it afterwards: qsfs volume rm {} --now\n",
+                kit.volume
+            ),
+            false => next_steps(&kit.volume, is_same_cluster),
+        })
     }
 }
 
@@ -341,7 +383,7 @@ fn report(
     Err(CommandError::new(ErrorKind::DataUnavailable, text).into())
 }
 
-fn conclusion(name: &VolumeName, lost: RecoveryLoss, is_same_cluster: bool) -> String {
+fn conclusion(name: &VolumeName, lost: RecoveryLoss) -> String {
     let contents = match lost.datafiles {
         0 if lost.is_doubtful => {
             format!("perhaps without some datafiles. `qsfs fsck {name}` finds that out")
@@ -353,6 +395,10 @@ fn conclusion(name: &VolumeName, lost: RecoveryLoss, is_same_cluster: bool) -> S
             counted(lost.datafiles, "datafile")
         ),
     };
+    format!("volume {name} is back, {contents}.\n")
+}
+
+fn next_steps(name: &VolumeName, is_same_cluster: bool) -> String {
     let kit = match is_same_cluster {
         true => {
             "Keep your kit; it still opens the volume, its disks and its mirror. A machine that has only a kit needs a \
@@ -364,8 +410,7 @@ fn conclusion(name: &VolumeName, lost: RecoveryLoss, is_same_cluster: bool) -> S
         }
     };
     format!(
-        "volume {name} is back, {contents}.\n\
-         {kit}: qsfs key export-kit {name} --kit FILE\n\
+        "{kit}: qsfs key export-kit {name} --kit FILE\n\
          Start the copier again. It continues the mirror: qsfs mirror {name} TARGET\n"
     )
 }

@@ -21,8 +21,10 @@ fn a_mirror_and_a_paper_kit_make_a_cluster_that_continues_the_mirror() {
         return;
     };
     let run = |line: &str| shell(site.base(), line);
-    let [mut lost, mut new, mut second] = ["lost", "new", "second"].map(|name| site.machine(name));
+    let [mut lost, mut new, mut second, mut desktop] =
+        ["lost", "new", "second", "desktop"].map(|name| site.machine(name));
     lost.set_up_server(INIT);
+    desktop.set_up("join --kit ~/photos.kit --mount @-mount", "is set up");
     let options = TreeOptions {
         files: 60,
         file_bytes_max: 50_000,
@@ -41,6 +43,7 @@ fn a_mirror_and_a_paper_kit_make_a_cluster_that_continues_the_mirror() {
     let recover = "recover mirror ~/usb --kit ~/paper.txt --location par --disk @/a=1GiB --disk @/b=1GiB --mount @-mount";
     run_within(&mut new.command(recover), COMMAND_DEADLINE).fails_naming(&["still answers"]);
     lost.power_off();
+    desktop.power_off();
     let token = new.set_up_server(recover);
     run("cmp final new-mount/report; cmp draft new-mount/.snapshots/early/report");
     assert_eq!(run("stat -c %a new-mount"), "700\n");
@@ -75,8 +78,25 @@ fn a_mirror_and_a_paper_kit_make_a_cluster_that_continues_the_mirror() {
     second.set_up_server(&join(&token, "ams"));
     second.wait_to_read("report", &run("cat final"));
 
+    new.run("key export-kit photos --kit ~/renewed.kit").ok();
+    desktop.set_up("join --kit ~/renewed.kit --mount @-mount", "is set up");
+    desktop.wait_to_read("report", &run("cat final"));
+
+    // The lost machine was only off. Its copier must not take the mirror back.
+    lost.power_on();
+    wait_for("the refusal", || {
+        let copied = lost.run("mirror photos ~/usb");
+        holds(
+            copied.code == 11 && copied.stderr.contains("another cluster"),
+            copied.stderr,
+        )
+    });
+    lost.power_off();
+
     // A container repeats its command at every start, long after the mirror was unplugged.
     new.shut_down();
+    let other_state = format!("{recover} --state 1");
+    run_within(&mut new.command(&other_state), COMMAND_DEADLINE).fails_naming(&["another state"]);
     run("mv usb drawer; rm paper.txt");
     new.power_on();
     new.wait_to_read("report", &run("cat final"));
@@ -102,10 +122,11 @@ fn a_recovery_in_the_foreground_waits_for_room() {
         holds(log.contains("this command waits"), log)
     });
     let token = new.run("token create --role metad").ok().stdout;
-    second.set_up_server(&format!(
+    let join = format!(
         "join {} --location ams --disk @/a=1GiB --disk @/b=1GiB",
         token.trim()
-    ));
+    );
+    second.set_up(&join, "is set up");
     wait_for("the volume", || {
         holds(new.mount().join("film").exists(), "it is not mounted")
     });
@@ -181,7 +202,7 @@ fn an_interrupted_recovery_continues_and_downloads_each_object_once() {
 
     let before = stored();
     proxy.take_traffic();
-    other.run(&recover).ok();
+    assert_has(&other.run(&recover).ok().stdout, &["only a rehearsal"]);
     let traffic = proxy.take_traffic();
     let downloads = traffic
         .requests
@@ -343,6 +364,27 @@ fn retained_states_with_a_retired_key_survive_the_loss_of_the_metadata() {
         cluster.run("mount files@1 ~/mnt -o retained --kit ~/new.kit")
     });
     assert_eq!(cluster.shell("cat mnt/letter"), "early\n");
+    cluster.run("umount ~/mnt").ok();
+
+    // A rollback undoes the rotation. The re-encryption found nothing to do, and claimed a retirement.
+    let node = cluster.path("m0");
+    let rollback = format!(
+        "--local-admin={} volume rollback files 1 --apply",
+        node.display()
+    );
+    wait_for_success("the rollback", || cluster.run(&rollback));
+    wait_for_success("the writer", || {
+        cluster.run("mount files ~/mnt --kit ~/new.kit")
+    });
+    cluster
+        .run("key reencrypt ~/mnt --new-kit ~/new.kit")
+        .fails_naming(&["qsfs key rotate"]);
+    cluster
+        .run("key rotate ~/mnt --new-kit ~/third.kit --apply")
+        .ok();
+    cluster
+        .run("key reencrypt ~/mnt --new-kit ~/third.kit")
+        .ok();
     cluster.run("umount ~/mnt").ok();
 }
 
