@@ -3,14 +3,20 @@
 
 use super::{RECORDS_PER_COMMIT, become_writer, measure, peak_mib};
 use anyhow::Result;
+use qsfs_jepsen_tests::Daemons;
+use qsfs_jepsen_tests::dev_cluster::shell;
 use qsfs_jepsen_tests::losses::{Backends, ThreeLocations};
+use qsfs_jepsen_tests::process::all_naming;
+use qsfs_jepsen_tests::wait::{holds, wait_within};
 use qsfs_proto::api::Mutation;
 use qsfs_volume::kit::RecoveryKit;
 use qsfs_zstor::codec::{CHUNK_BYTES, ChunkSealer, ObjectHeader, ObjectIds, PIECE_BYTES, Stripe};
 use qsfs_zstor::id::{DatafileId, Salt, Stream};
 use qsfs_zstor::record::EncodingRecord;
 use std::path::Path;
-use std::time::Duration;
+use std::time::{Duration, Instant};
+
+const RECOVERY_PATIENCE: Duration = Duration::from_hours(3);
 
 /// Writes the object of a small datafile into the mirror, and returns a record like `model` for it.
 fn seed(
@@ -87,29 +93,46 @@ pub(crate) fn run(cluster: &mut ThreeLocations, records: u64) -> Result<()> {
         "`qsfs mirror`, with a listing, 200 MiB of uploads, a state and a check",
         "mirror files ~/usb",
     )?;
-    let (mirror, kit) = (cluster.path("usb"), cluster.path("files.kit"));
     for name in [cluster.metads.clone(), cluster.agents.clone()].concat() {
         cluster.kill(&name);
     }
-    let mut new = ThreeLocations::start(env!("CARGO_BIN_EXE_qsfs").as_ref());
-    new.run("umount ~/mnt").ok();
-    // Only processes that name the directory of the cluster are measured.
-    new.shell(&format!(
-        "ln -s {} usb; cp {} lost.kit",
-        mirror.display(),
-        kit.display()
-    ));
-    measure(
-        &new,
-        "`qsfs recover mirror`",
-        "recover mirror ~/usb --kit ~/lost.kit --volume back",
-    )?;
-    for (what, names) in [("a metadata node", &new.metads), ("an agent", &new.agents)] {
-        let peak = names.iter().map(|name| peak_mib(new.pid(name))).max();
-        println!(
-            "| highest memory of {what} meanwhile | {} MiB |",
-            peak.unwrap_or(0)
-        );
-    }
+    measure_recovery(cluster);
     Ok(())
+}
+
+/// Makes a new machine from the mirror. The command stays in the foreground, and starts the other processes.
+fn measure_recovery(lost: &ThreeLocations) {
+    let mut new = Daemons::new(env!("CARGO_BIN_EXE_qsfs").as_ref());
+    shell(new.base(), "mkdir a b");
+    let line = format!(
+        "recover mirror ~/usb --kit ~/files.kit --location home --listen 127.77.0.1 --no-mount --data {0}/data \
+         --disk {0}/a --disk {0}/b",
+        new.base().display()
+    );
+    let words = lost.words(&line);
+    let begun = Instant::now();
+    new.start(
+        "recovery",
+        &Vec::from_iter(words.iter().map(String::as_str)),
+    );
+    wait_within(RECOVERY_PATIENCE, "the recovery", || {
+        std::thread::sleep(Duration::from_secs(1));
+        let log = new.log("recovery");
+        holds(log.contains("is set up"), log)
+    });
+    println!(
+        "| `qsfs recover mirror` | {:.0} s |",
+        begun.elapsed().as_secs_f64()
+    );
+    for (pid, line) in all_naming(new.base()) {
+        let command = ["recover mirror", "metad serve", "agent serve"]
+            .into_iter()
+            .find(|name| line.contains(name));
+        if let Some(command) = command {
+            println!(
+                "| highest memory of `qsfs {command}` | {} MiB |",
+                peak_mib(pid)
+            );
+        }
+    }
 }

@@ -34,6 +34,8 @@ pub(super) async fn rehearse(
         if let Some(file) = &arguments.credentials {
             command.arg("--credentials").arg(file);
         }
+        // After a rollback, the files may need a retired key. That is no reason to call them lost.
+        command.arg("--trust-former-keys");
         let state_dir = scratch.path().join("state");
         KitMount::spawn(command, &scratch.path().join(MOUNT_POINT), kit, &state_dir).await
     };

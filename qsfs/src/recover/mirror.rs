@@ -14,7 +14,7 @@ use qsfs_proto::clock::format_utc;
 use qsfs_proto::internal::AuthorityFacts;
 use qsfs_proto::units::counted;
 use qsfs_recovery::internal::{ListedState, MissingDatafiles, RecoveredDatafiles, RestoreError};
-use qsfs_volume::backends::ZdbConnector;
+use qsfs_volume::backends::{Connector, ZdbConnector};
 use qsfs_volume::cluster::Cluster;
 use qsfs_volume::internal::VolumeImport;
 use qsfs_volume::kit::RecoveryKit;
@@ -195,40 +195,33 @@ impl MirrorRecovery<'_> {
         };
         let missing =
             MissingDatafiles::of(state, begun.as_ref().and(Some(cluster.as_ref()))).await?;
-        let policy = loop {
-            let capacity_bytes = total_capacity(admin).await?;
-            let policy = match &begun {
-                Some(volume) => volume.policy,
-                None => choose_policy(admin, sources.policy).await?,
-            };
-            let Some(lack) = lack_of_room(admin, policy, missing.bytes()).await? else {
-                break policy;
-            };
-            if without_room == WithoutRoom::Fail {
-                return Err(CommandError::new(
-                    ErrorKind::PolicyUnmet,
-                    format!("{lack}, and repeat this command"),
-                )
-                .into());
-            }
-            notice(&format!("{lack}; this command waits for that"));
-            while total_capacity(admin)
-                .await
-                .is_ok_and(|bytes| bytes == capacity_bytes)
-            {
-                tokio::time::sleep(LOOK_FOR_ROOM_EVERY).await;
-            }
-            // A disk that has just joined has not reported its free space yet.
-            tokio::time::sleep(LOOK_FOR_ROOM_EVERY).await;
-        };
         let tls = qsfs_proto::tls::client_config(admin.context().identity())?;
-        let import = VolumeImport::begin(
-            (cluster, Arc::new(ZdbConnector { tls })),
-            &kit,
-            policy,
-            epoch,
+        let connector: Arc<dyn Connector> = Arc::new(ZdbConnector { tls });
+        let begin = |policy| {
+            VolumeImport::begin(
+                (Arc::clone(&cluster), Arc::clone(&connector)),
+                &kit,
+                policy,
+                epoch,
+            )
+        };
+        let begun_policy = begun.map(|volume| volume.policy);
+        if let Some(policy) = begun_policy.filter(|_| missing.has_unwanted()) {
+            let import = begin(policy).await?;
+            missing.release_unwanted(&import).await?;
+            import.stop().await;
+            notice(
+                "what an earlier attempt has stored for another state is released; its space returns after the tombstone grace",
+            );
+        }
+        let policy = find_room(
+            admin,
+            (begun_policy, sources.policy),
+            missing.bytes(),
+            without_room,
         )
         .await?;
+        let import = begin(policy).await?;
         let stored = store(&missing, &import, &mirrors).await;
         let lost = match stored
             .map_err(|error| stopped(&kit, &error))
@@ -278,9 +271,34 @@ async fn choose_policy(
     policy::choose_and_warn(admin, geometry, None, notice).await
 }
 
-async fn total_capacity(admin: &ClusterConnection) -> anyhow::Result<u64> {
-    let backends = admin.client().backends().await?;
-    Ok(backends.iter().map(|one| one.capacity_bytes).sum())
+/// Returns the policy with which so many bytes fit: the one with which the recovery has begun, or else a new one.
+async fn find_room(
+    admin: &ClusterConnection,
+    (begun, wanted): (Option<Policy>, Option<Geometry>),
+    bytes: u64,
+    without_room: WithoutRoom,
+) -> anyhow::Result<Policy> {
+    let mut last: Option<(usize, Policy)> = None;
+    loop {
+        let count = admin.client().backends().await?.len();
+        let unchanged = last.filter(|(before, _)| *before == count);
+        let policy = match begun.or(unchanged.map(|(_, policy)| policy)) {
+            Some(policy) => policy,
+            None => choose_policy(admin, wanted).await?,
+        };
+        let Some(lack) = lack_of_room(admin, policy, bytes).await? else {
+            return Ok(policy);
+        };
+        if without_room == WithoutRoom::Fail {
+            let text = format!("{lack}, and repeat this command");
+            return Err(CommandError::new(ErrorKind::PolicyUnmet, text).into());
+        }
+        if unchanged.is_none() {
+            notice(&format!("{lack}; this command waits for that"));
+        }
+        last = Some((count, policy));
+        tokio::time::sleep(LOOK_FOR_ROOM_EVERY).await;
+    }
 }
 
 /// Says what to do if so many bytes do not fit.

@@ -68,12 +68,11 @@ page checks /media/usb/ ./
 # The agents of all locations stand in for the disks.
 page disks-and-kit '--from /mnt/disk1 --from /mnt/disk2' '--from dev' 2026-12-20T14:00 "$(date --utc +%FT%T)" \
   /mnt/photos m/then
-# A directory stands in for the bucket, which `mirror/bucket.rs` has.
+# A directory stands in for the bucket, which `mirror/bucket.rs` has. `packaging/test/way-back` recovers a cluster.
 mkdir m/usb
 page mirror 's3://my-bucket/qsfs --credentials bucket.env' /mnt/usb/qsfs '--to restored' '--to mirrored' \
   '2026-12-20T14:00 --to then 2025/wedding' '"$(date --utc +%FT%T)" --to mirrored-then 2025' /mnt/old m/then \
-  'qsfs extract --kit old-photos.kit' 'qsfs umount m/then; qsfs extract --kit photos.kit' \
-  '--to /mnt/photos' '--to /mnt/photos/again inbox' /var/lib/qsfs-mirror/photos/cluster.toml 'copier.toml --name copier'
+  'qsfs recover mirror' 'qsfs umount m/then; :' /var/lib/qsfs-mirror/photos/cluster.toml 'copier.toml --name copier'
 # Nothing is damaged here. `lost_shards.rs` and `accept_loss.rs` take these steps after a loss.
 page damage /media/usb/mirror /mnt/usb/qsfs 'qsfs backend retire' :
 page repairs parents loc2 'limit home' 'limit loc1'

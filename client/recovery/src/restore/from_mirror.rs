@@ -90,6 +90,19 @@ impl MissingDatafiles {
         self.names.iter().map(|name| name.bytes()).sum()
     }
 
+    /// Whether an earlier run has stored datafiles that this state lacks.
+    pub const fn has_unwanted(&self) -> bool {
+        !self.unwanted.is_empty()
+    }
+
+    /// Releases those datafiles. This must come before [`Self::store`].
+    pub async fn release_unwanted(&self, import: &VolumeImport) -> Result<(), RestoreError> {
+        for datafiles in self.unwanted.chunks(COMMIT_RECORDS) {
+            import.release(datafiles.to_vec()).await?;
+        }
+        Ok(())
+    }
+
     /// Stores all that the mirrors have whole. `progress` gets the size of each datafile that is done.
     pub async fn store(
         &self,
@@ -97,9 +110,6 @@ impl MissingDatafiles {
         copies: &OutsideCopies<'_>,
         progress: &(dyn Fn(u64) + Sync),
     ) -> Result<RecoveredDatafiles, RestoreError> {
-        for datafiles in self.unwanted.chunks(COMMIT_RECORDS) {
-            import.release(datafiles.to_vec()).await?;
-        }
         let memory = &Semaphore::new(MEMORY_KIB);
         let copy = |name: MirroredDatafile| {
             async move {

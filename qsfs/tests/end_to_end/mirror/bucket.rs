@@ -229,7 +229,8 @@ fn a_bucket_costs_what_has_changed_and_survives_a_faulty_network() {
     assert!(state_numbers(&cluster, &from).len() >= 3);
     cluster.run(&format!("extract {from} --to ~/one")).ok();
     cluster.run(&format!("mount dev ~/view {from}")).ok();
-    run("diff -r mnt one; diff -r mnt view");
+    // The extraction continues the state in which it was refused.
+    run("diff -r -x note mnt one; grep small one/note; diff -r mnt view");
     cluster.run("umount ~/view").ok();
 
     // The volume of the gateway is a second volume on the same directory.
