@@ -334,8 +334,8 @@ fn verdict(
     } else {
         let files = counted(report.problem_count, "file");
         let text = format!(
-            "{list} lists {files} in which the target differs from this state. No existing file is replaced or removed, so \
-             another state of the volume needs a new directory for --to"
+            "{list} lists {files} in which the target differs from this state. No existing file is replaced or \
+             removed, so another state of the volume needs a new directory for --to"
         );
         (ErrorKind::FindingsRemain, text)
     };

@@ -69,7 +69,8 @@ pub(crate) struct MirrorArguments {
     /// Check the mirror now, instead of once a week; `all` downloads every object
     #[arg(long, value_name = "DEPTH", num_args = 0..=1, require_equals = true, default_missing_value = "sample")]
     check: Option<CheckArgument>,
-    /// Begin a mirror, although the target had one before or seems to lack its disk; or take it back from another cluster
+    /// Begin a mirror, although the target had one before or seems to lack its disk; or take it back from another
+    /// cluster
     #[arg(long, conflicts_with = "follow")]
     create: bool,
     /// Let the present states expire although the volume has shrunk to less than half of their size

@@ -134,7 +134,8 @@ If QSFS itself cannot be had any more, {FORMAT_FILE} tells a programmer how to r
             let format = write_text(&target.join(FORMAT_FILE), FORMAT_PAGE, |_| true);
             if let Err(error) = readme.and(format) {
                 let dir = dir.display();
-                tracing::warn!(%dir, %error, "cannot write {README_FILE} or {FORMAT_FILE}; the backend works without them");
+                tracing::warn!(%dir, %error, "cannot write {README_FILE} or {FORMAT_FILE}; the backend works without \
+                    them");
             }
             key
         })

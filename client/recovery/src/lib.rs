@@ -8,7 +8,7 @@
 //! | `forks` | `qsfs cache export` | reads what the losing side of a takeover has pushed |
 //! | [`fsck`] | `qsfs fsck` | checks the shards, journals and namespace of a volume |
 //! | [`plan`] | `qsfs recover` | decides with which records the metadata service is rebuilt, and what is missing |
-//! | `restore` | `qsfs fsck --repair --from` | stores lost datafiles again, from mirrors and old disks; for `qsfs recover mirror`, all of them |
+//! | `restore` | `qsfs fsck --repair --from`, `qsfs recover mirror` | stores datafiles from mirrors and old disks |
 //! | [`salvage`] | `qsfs recover` | finds the newest complete state and the retained states of one volume |
 //! | [`unpushed`] | `qsfs cache export` | copies the files that a client has not pushed out of its state directory |
 //!

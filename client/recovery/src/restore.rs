@@ -67,8 +67,8 @@ pub enum RestoreError {
     NoRecord,
     /// A recovery cannot do without this journal or checkpoint.
     #[error(
-        "the journal {0} is damaged in every copy, so this state cannot become a volume. Give another mirror too, or an \
-         earlier state with --state; `qsfs extract` gets what is left of this one"
+        "the journal {0} is damaged in every copy, so this state cannot become a volume. Give another mirror too, or \
+         an earlier state with --state; `qsfs extract` gets what is left of this one"
     )]
     NoJournal(DatafileId),
     /// Only a retired key opens the object.

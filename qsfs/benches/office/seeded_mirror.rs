@@ -1,5 +1,6 @@
-//! The memory of a copier, and of a recovery from its mirror, with many records. The objects are written into the mirror directly, as if from another disk,
-//! and have no shards. That saves the hour that it takes to store and copy a million of them.
+//! The memory of a copier, and of a recovery from its mirror, with many records. The objects are written into
+//! the mirror directly, as if from another disk, and have no shards. That saves the hour that it takes to store and
+//! copy a million of them.
 
 use super::{RECORDS_PER_COMMIT, become_writer, measure, peak_mib};
 use anyhow::Result;

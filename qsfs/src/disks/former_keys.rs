@@ -14,8 +14,8 @@ pub(crate) struct FormerKeys {
 
 impl FormerKeys {
     /// Says what else it can mean that a kit with retired keys does not open something.
-    pub(crate) const ADVICE: &str = "The kit has retired its former keys. What still has such a key is from before `qsfs key \
-        reencrypt`, or was forged with a former kit; --trust-former-keys reads it";
+    pub(crate) const ADVICE: &str = "The kit has retired its former keys. What still has such a key is from before \
+        `qsfs key reencrypt`, or was forged with a former kit; --trust-former-keys reads it";
 
     /// Adds the advice to an error that a retired key may have caused.
     pub(crate) fn advise(kit: &RecoveryKit, error: anyhow::Error) -> anyhow::Error {

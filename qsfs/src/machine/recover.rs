@@ -73,8 +73,8 @@ pub(crate) async fn run(
             && !arguments.machine.disks.is_empty() =>
         {
             bail!(
-                "this machine belongs to a cluster already, which `qsfs init` or `qsfs join` starts. Leave out --disk to \
-                 recover a volume into that cluster; to get another state of a volume that it has, first run `qsfs \
+                "this machine belongs to a cluster already, which `qsfs init` or `qsfs join` starts. Leave out --disk \
+                 to recover a volume into that cluster; to get another state of a volume that it has, first run `qsfs \
                  volume rm NAME --now`. If that cluster is lost, install this machine anew"
             )
         }

@@ -161,30 +161,7 @@ impl MirrorRecovery<'_> {
             mirrors,
             scratch: _scratch,
         } = self;
-        let begun = find_volume(admin, &kit).await?;
-        match &begun {
-            Some(volume) if has_head(volume) => bail!(
-                "the cluster has this volume already, as {0}. If it has lost data, `qsfs fsck {0} --repair --from \
-                 TARGET` takes that from the mirror",
-                volume.name
-            ),
-            None if admin.client().volume(&kit.volume).await.is_ok() => bail!(
-                "another volume of the cluster is called {}; give this one a free name with --volume NAME",
-                kit.volume
-            ),
-            Some(volume)
-                if volume.name != kit.volume
-                    || sources
-                        .policy
-                        .is_some_and(|one| one != volume.policy.geometry) =>
-            {
-                notice(&format!(
-                    "the volume keeps the name {} and the policy {} with which its recovery has begun",
-                    volume.name, volume.policy.geometry
-                ));
-            }
-            _ => {}
-        }
+        let begun = find_begun(admin, &kit, sources.policy).await?;
         let is_same_cluster = kit.cluster == admin.context().cluster();
         let is_rehearsal = !is_same_cluster && !answering_nodes(&kit).await.is_empty();
         let cluster: Arc<dyn Cluster> = Arc::new(admin.client().clone());
@@ -211,7 +188,8 @@ impl MirrorRecovery<'_> {
             missing.release_unwanted(&import).await?;
             import.stop().await;
             notice(
-                "what an earlier attempt has stored for another state is released; its space returns after the tombstone grace",
+                "what an earlier attempt has stored for another state is released; its space returns after the \
+                 tombstone grace",
             );
         }
         let policy = find_room(
@@ -249,13 +227,44 @@ impl MirrorRecovery<'_> {
         print(&conclusion(&kit.volume, lost))?;
         print(&match is_rehearsal {
             true => format!(
-                "The cluster of your kit still runs, so this is only a rehearsal. Never let this copy write to a mirror \
-                 of the real volume, and remove it afterwards: qsfs volume rm {} --now\n",
+                "The cluster of your kit still runs, so this is only a rehearsal. Never let this copy write to a \
+                 mirror of the real volume, and remove it afterwards: qsfs volume rm {} --now\n",
                 kit.volume
             ),
             false => next_steps(&kit.volume, is_same_cluster),
         })
     }
+}
+
+/// Returns the volume if an earlier run has begun its recovery. Fails if the volume or its name is in use.
+async fn find_begun(
+    admin: &ClusterConnection,
+    kit: &RecoveryKit,
+    wanted: Option<Geometry>,
+) -> anyhow::Result<Option<Volume>> {
+    let begun = find_volume(admin, kit).await?;
+    match &begun {
+        Some(volume) if has_head(volume) => bail!(
+            "the cluster has this volume already, as {0}. If it has lost data, `qsfs fsck {0} --repair --from \
+                 TARGET` takes that from the mirror",
+            volume.name
+        ),
+        None if admin.client().volume(&kit.volume).await.is_ok() => bail!(
+            "another volume of the cluster is called {}; give this one a free name with --volume NAME",
+            kit.volume
+        ),
+        Some(volume)
+            if volume.name != kit.volume
+                || wanted.is_some_and(|one| one != volume.policy.geometry) =>
+        {
+            notice(&format!(
+                "the volume keeps the name {} and the policy {} with which its recovery has begun",
+                volume.name, volume.policy.geometry
+            ));
+        }
+        _ => {}
+    }
+    Ok(begun)
 }
 
 /// Chooses as `qsfs init` does on a single machine, and as `qsfs volume create` does otherwise.

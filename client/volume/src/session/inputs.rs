@@ -70,19 +70,13 @@ impl MountInputs {
         );
         listed.map_err(MountError::metad("list the backends"))?;
         let rollback_epoch = rollback_epoch?;
-        parts.key = parts
-            .key
-            .after_setback(rollback_epoch.max(Epoch(began_anew)));
+        let setbacks = (began_anew, rollback_epoch);
+        let last_setback = rollback_epoch.max(Epoch(began_anew));
+        parts.key = parts.key.after_setback(last_setback);
         let is_abandoned = note_rollback(parts, lease, &mut view, rollback_epoch)?;
         let generation = IdGeneration::new(&volume, began_anew);
         block_in_place(|| generation.save(parts.media.as_ref(), &parts.dir));
-        take_back_unknown(
-            parts,
-            &volume,
-            &records,
-            (began_anew, rollback_epoch),
-            standby,
-        )?;
+        take_back_unknown(parts, &volume, &records, setbacks, standby)?;
         if is_abandoned {
             take_back_set_aside(parts, &records, standby).await?;
         }
@@ -113,12 +107,8 @@ impl MountInputs {
                 || block_in_place(|| has_forked(&local, volume.head, &records, began_anew)));
         let mut recovered = recover_as(from.clone(), superseded || is_abandoned).await?;
         if recovered.opened.store.unpushed_bytes() > 0 {
-            let link = tail_link(parts, &backends);
-            if TailReader::new(Arc::new(link))
-                .last_sequence(&view.tail.log)
-                .await
-                > recovered.report.sequence
-            {
+            let tail = TailReader::new(Arc::new(tail_link(parts, &backends)));
+            if tail.last_sequence(&view.tail.log).await > recovered.report.sequence {
                 tracing::warn!(
                     "the state directory lacks changes that are in the tail; the mount continues from the tail"
                 );

@@ -67,8 +67,8 @@ impl LaggingHome {
                     let ids = header.stripe().ids();
                     match arrival(ids.stream, ids.datafile) {
                         Arrival::Whole => {}
-                        // The index does not have a stripe of which no piece has a header.
-                        Arrival::Missing => bytes[at] = 0,
+                        // The index lacks a stripe if neither its pieces nor its object have a header.
+                        Arrival::Missing => bytes[at..=at + PIECE_HEADER_BYTES].fill(0),
                         Arrival::Damaged => bytes[at + PIECE_HEADER_BYTES] ^= 1,
                     }
                 }

@@ -10,7 +10,8 @@ use qsfs_jepsen_tests::requirements::{has_programs, is_root_to};
 /// The hashes of the contents of all regular files, whatever their names are.
 fn contents(dir: &str) -> String {
     format!(
-        "find {dir} -type f ! -name QSFS-INCOMPLETE.txt ! -path '*/.qsfs-extract/*' -print0 | xargs -0 sha256sum -z | cut -zc -64 | sort -z"
+        "find {dir} -type f ! -name QSFS-INCOMPLETE.txt ! -path '*/.qsfs-extract/*' -print0 | xargs -0 sha256sum -z | \
+         cut -zc -64 | sort -z"
     )
 }
 

@@ -40,7 +40,8 @@ fn a_mirror_and_a_paper_kit_make_a_cluster_that_continues_the_mirror() {
     let paper = lost.run("key print-kit --kit ~/photos.kit").ok().stdout;
     fs::write(site.base().join("paper.txt"), paper).unwrap();
 
-    let recover = "recover mirror ~/usb --kit ~/paper.txt --location par --disk @/a=1GiB --disk @/b=1GiB --mount @-mount";
+    let recover = "recover mirror ~/usb --kit ~/paper.txt --location par --disk @/a=1GiB --disk @/b=1GiB --mount \
+        @-mount";
     run_within(&mut new.command(recover), COMMAND_DEADLINE).fails_naming(&["still answers"]);
     lost.power_off();
     desktop.power_off();
@@ -116,7 +117,8 @@ fn a_recovery_in_the_foreground_waits_for_room() {
     );
     lost.run("mirror photos ~/usb").ok();
     lost.power_off();
-    new.start("recover mirror ~/usb --kit ~/photos.kit --location ams --disk @/a=128MiB --disk @/b=128MiB --mount @-mount");
+    new.start("recover mirror ~/usb --kit ~/photos.kit --location ams --disk @/a=128MiB --disk @/b=128MiB --mount \
+        @-mount");
     wait_for("the lack of room", || {
         let log = fs::read_to_string(site.base().join("new.log")).unwrap();
         holds(log.contains("this command waits"), log)
