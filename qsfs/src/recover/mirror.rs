@@ -28,8 +28,9 @@ use std::time::Duration;
 
 /// Without a terminal, the progress is printed this often.
 const PRINT_PROGRESS_EVERY: Duration = Duration::from_secs(60);
-/// Time for a metadata node of the former cluster to show that it still runs.
-const ANSWER_WAIT: Duration = Duration::from_secs(3);
+/// Time for a metadata node of the former cluster to show that it still runs. That takes several round trips, and each
+/// takes seconds on a busy home line.
+const ANSWER_WAIT: Duration = Duration::from_secs(15);
 const LOOK_FOR_ROOM_EVERY: Duration = Duration::from_secs(5);
 
 /// What a recovery does if the disks are too small.
@@ -246,7 +247,7 @@ async fn find_begun(
     match &begun {
         Some(volume) if has_head(volume) => bail!(
             "the cluster has this volume already, as {0}. If it has lost data, `qsfs fsck {0} --repair --from \
-                 TARGET` takes that from the mirror",
+             TARGET` takes that from the mirror",
             volume.name
         ),
         None if admin.client().volume(&kit.volume).await.is_ok() => bail!(

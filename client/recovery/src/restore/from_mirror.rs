@@ -71,6 +71,11 @@ impl MissingDatafiles {
                     .ok();
                 match found.filter(|at| is_same(names[*at], record)) {
                     Some(at) => is_stored[at] = true,
+                    // A lost list may have named it, and the mirror may have lost it since. The first writer releases
+                    // it if no file uses it.
+                    None if state.is_doubtful
+                        && found.is_none()
+                        && record.stream == Stream::Data => {}
                     None => unwanted.push(record.datafile),
                 }
             }

@@ -240,6 +240,15 @@ fn a_further_mirror_supplies_a_lost_object_and_a_loss_needs_consent() {
         .run(&format!("{RECOVER} ~/one"))
         .code_is(14)
         .fails_naming(&["lost 3 datafiles", "--accept-loss"]);
+    // The disk decays further. The next attempt released what it no longer listed, although that was the last copy.
+    run("cp -a one worn; rm worn/*/lists/*; find worn -name 'data-*' -delete");
+    let stored = || {
+        let mut volumes = other.status().unwrap().volumes.into_iter();
+        volumes.find(|one| one.name == "back").unwrap().datafiles
+    };
+    let before = stored();
+    other.run(&format!("{RECOVER} ~/worn")).code_is(14);
+    assert!(before > 10 && stored() == before);
     other
         .run(&format!("{RECOVER} ~/one ~/two"))
         .code_is(14)
