@@ -4,7 +4,7 @@
 use super::files::LockWitness;
 use super::link::Link;
 use super::space_waits::Waiter;
-use super::write_behind::QueueWait;
+use super::write_behind::{Overtaking, QueueWait};
 use super::{Result, SharedMount};
 use crate::error::SharedError;
 use crate::protocol::{Answer, Call, ExpiredOwner, Reply, Request};
@@ -102,8 +102,8 @@ pub(super) trait PreparedCall: Send {
     }
 
     /// Whether the call may overtake a queue that is blocked.
-    fn is_removal(&self) -> bool {
-        false
+    fn overtaking(&self) -> Overtaking {
+        Overtaking::Never
     }
 }
 
@@ -131,8 +131,14 @@ impl PreparedCall for ChangeCall<'_> {
         }))
     }
 
-    fn is_removal(&self) -> bool {
-        matches!(&self.call, Call::Change { change, .. } if change.is_removal())
+    fn overtaking(&self) -> Overtaking {
+        match &self.call {
+            Call::Change { change, .. } if change.is_removal() => match self.destroys {
+                Some(ino) if !self.mount.may_be_source(ino) => Overtaking::WheneverBlocked,
+                _ => Overtaking::IfBlockedAlready,
+            },
+            _ => Overtaking::Never,
+        }
     }
 
     fn waiter(&self) -> Option<Waiter> {
@@ -177,7 +183,7 @@ impl SharedMount {
         mut prepared: impl PreparedCall,
         witness: Option<&LockWitness>,
     ) -> Result<u64> {
-        let wait = self.wait_behind(|end| prepared.follows(end), prepared.is_removal())?;
+        let wait = self.wait_behind(|end| prepared.follows(end), prepared.overtaking())?;
         let wait = wait.as_deref();
         loop {
             // No slot is held during these two waits, which may be long.

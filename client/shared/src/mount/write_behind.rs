@@ -25,7 +25,7 @@ mod waits;
 
 pub use aside::{ExportedQueue, export_queue, note_tree_exported, stranded_trees};
 pub use export::INCOMPLETE_SUFFIX;
-pub(super) use waits::QueueWait;
+pub(super) use waits::{Overtaking, QueueWait};
 
 use super::{MountIdentity, SharedMount, SharedOptions, Subject};
 use crate::blocking;

@@ -43,6 +43,12 @@ impl SharedMount {
         }
     }
 
+    /// Whether queued work may hold a copy of this file.
+    pub(in crate::mount) fn may_be_source(&self, ino: Ino) -> bool {
+        let sources = &self.write_behind.sources.lock().0;
+        sources.contains_key(&ino) || sources.len() >= SOURCES_MAX
+    }
+
     /// Notes that a queued change removes or empties a file in the tree with this root.
     pub(super) fn note_destroyed(&self, root: Ino, ino: Ino) {
         let is_source = self.write_behind.sources.lock().0.contains_key(&ino);

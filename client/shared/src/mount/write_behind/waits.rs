@@ -27,30 +27,45 @@ impl From<QueueFailure> for SharedError {
     }
 }
 
+/// Whether a call may overtake a blocked queue, which may need the space that the call frees.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::mount) enum Overtaking {
+    Never,
+    /// The call may remove the source of a queued copy, so it fails with the work that it has waited for.
+    IfBlockedAlready,
+    /// Also if the queue is blocked while the call waits. On a full volume, that happens again and again during `rm`.
+    WheneverBlocked,
+}
+
 /// The place of a call behind queued work.
 #[derive(Debug)]
 pub(in crate::mount) struct QueueWait {
     /// The call follows the queue up to this position.
     position: u64,
+    overtaking: Overtaking,
     /// Set if that work fails while the call waits.
     failure: OnceLock<QueueFailure>,
 }
 
 impl QueueWait {
     pub(in crate::mount) fn check(&self) -> Result<()> {
-        self.failure
-            .get()
-            .map_or(Ok(()), |failure| Err((*failure).into()))
+        let failure = self.failure.get().filter(|_| !self.overtakes());
+        failure.map_or(Ok(()), |failure| Err((*failure).into()))
+    }
+
+    fn overtakes(&self) -> bool {
+        self.overtaking == Overtaking::WheneverBlocked
+            && matches!(self.failure.get(), Some(QueueFailure::Blocked(_)))
     }
 }
 
 impl SharedMount {
     /// Takes a place behind the queue. `follows` gets the position of the newest operation, and returns the position to
-    /// wait for. A removal overtakes a queue that is blocked already, because the queue may need the space.
+    /// wait for.
     pub(in crate::mount) fn wait_behind(
         &self,
         follows: impl FnOnce(u64) -> u64,
-        is_removal: bool,
+        overtaking: Overtaking,
     ) -> Result<Option<Arc<QueueWait>>> {
         if self.write_behind.is_idle() {
             return Ok(None);
@@ -58,12 +73,13 @@ impl SharedMount {
         let state = &mut *self.write_behind.state.lock();
         let position = match (follows(state.end()), state.blocked) {
             (position, _) if position <= state.done => 0,
-            (_, Some(_)) if is_removal => 0,
+            (_, Some(_)) if overtaking != Overtaking::Never => 0,
             (_, Some(errno)) => return Err(SharedError::Refused(errno)),
             (position, None) => position,
         };
         let wait = Arc::new(QueueWait {
             position,
+            overtaking,
             failure: OnceLock::new(),
         });
         if position > 0 {
@@ -115,7 +131,7 @@ impl SharedMount {
 
     /// Waits until all that is queued so far is settled. Fails if some of it is stranded or blocked meanwhile.
     pub(in crate::mount) async fn drain_queue(&self) -> Result<()> {
-        let Some(wait) = self.wait_behind(|end| end, false)? else {
+        let Some(wait) = self.wait_behind(|end| end, Overtaking::Never)? else {
             return Ok(());
         };
         self.write_behind.hasten(wait.position);
@@ -140,7 +156,7 @@ impl SharedMount {
         self.until_queue(|state| {
             wait.check()?;
             let position = match wait.position {
-                position if state.done >= position => 0,
+                position if state.done >= position || wait.overtakes() => 0,
                 position if state.sent >= position => position,
                 _ => return Ok(None),
             };
