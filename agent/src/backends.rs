@@ -27,6 +27,7 @@ mod problem;
 pub(crate) mod reachability;
 pub(crate) mod remote;
 pub(crate) mod returning;
+pub(crate) mod shared_space;
 pub(crate) mod spin_up;
 pub mod store;
 pub(crate) mod tails;
@@ -41,6 +42,7 @@ pub(crate) struct BackendUsage {
     pub(crate) used_bytes: u64,
     /// Bytes that can still be stored.
     pub(crate) free_bytes: u64,
+    pub(crate) filesystem: Option<shared_space::FilesystemSpace>,
     /// Number of stored pieces.
     pub(crate) pieces: u64,
     /// The 0-db may acknowledge a piece before it is durable.
@@ -112,7 +114,7 @@ impl OwnBackend {
     }
 
     /// Probes the backend and returns the facts for a heartbeat.
-    pub(crate) async fn facts(&self) -> BackendFacts {
+    pub(crate) async fn facts(&self) -> (BackendFacts, Option<shared_space::FilesystemSpace>) {
         let probed = tokio::time::timeout(PROBE_TIMEOUT, self.probe.probe()).await;
         let probed = probed.unwrap_or(Err(BackendProblem::NoAnswer(PROBE_TIMEOUT)));
         let is_starting = matches!(probed, Err(BackendProblem::Starting));
@@ -155,7 +157,7 @@ impl OwnBackend {
             disk_condition: self.probe.disk_condition(),
         };
         set_gauges(&facts);
-        facts
+        (facts, usage.filesystem)
     }
 
     fn log_change(&self, problem: &str) {

@@ -25,6 +25,7 @@ use crate::AgentError;
 use crate::backends::disk_history::DiskHistory;
 use crate::backends::notes::{self, BackendNotes};
 use crate::backends::problem::{BackendProblem, MarkerError};
+use crate::backends::shared_space::FilesystemSpace;
 use crate::backends::store::{
     BackendStore, BackendStoreError, DamagedPiece, StoredKey, StoredKeyPage,
 };
@@ -370,7 +371,7 @@ impl HostedBackend {
                 return Err(missing);
             }
             (Ok(()), Err(closed)) => closed.clone(),
-            (Ok(()), Ok(namespace)) => match usage(namespace) {
+            (Ok(()), Ok(namespace)) => match usage(namespace, &self.dir) {
                 Ok(usage) => return self.check_writes(&mut disk, usage).map(|()| usage),
                 // The agent is shutting down.
                 Err(EngineError::Closed) => return Err(EngineError::Closed.into()),
@@ -391,7 +392,7 @@ impl HostedBackend {
         let usage = reopened
             .as_ref()
             .map_err(Clone::clone)
-            .and_then(|namespace| Ok(usage(namespace)?));
+            .and_then(|namespace| Ok(usage(namespace, &self.dir)?));
         if reopened.is_ok() {
             let tails = BackendTails::open(&self.dir);
             *self.tails.write() = tails.map(Arc::new);
@@ -591,12 +592,16 @@ impl HostedBackend {
     }
 }
 
-fn usage(namespace: &Namespace) -> Result<BackendUsage, EngineError> {
+fn usage(namespace: &Namespace, dir: &Path) -> Result<BackendUsage, EngineError> {
     namespace.is_alive()?;
     let usage = namespace.usage()?;
     Ok(BackendUsage {
         used_bytes: usage.used_bytes,
         free_bytes: usage.free_bytes,
+        filesystem: fs::metadata(dir).ok().map(|dir| FilesystemSpace {
+            device: dir.dev(),
+            free_bytes: usage.disk_free_bytes,
+        }),
         pieces: usage.keys,
         ..BackendUsage::default()
     })

@@ -177,7 +177,9 @@ impl SessionTask {
 
     async fn facts(&self) -> Vec<BackendFacts> {
         let began = Instant::now();
-        let mut all = join_all(self.backends.iter().map(OwnBackend::facts)).await;
+        let mut all = crate::backends::shared_space::divide(
+            &join_all(self.backends.iter().map(OwnBackend::facts)).await,
+        );
         // All facts are sent together, so each may be as old as the slowest probe.
         let age_ms = clock::millis(began.elapsed());
         for facts in &mut all {
