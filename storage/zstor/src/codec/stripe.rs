@@ -277,6 +277,17 @@ impl StripeEncoder {
     pub fn encode_row<E>(
         &self,
         row: u32,
+        read: impl FnMut(u64, &mut [u8]) -> Result<(), E>,
+    ) -> Result<Vec<EncodedPiece>, E> {
+        self.encode_pieces(row, |_| true, read)
+    }
+
+    /// Like [`Self::encode_row`], but returns only the pieces of the wanted shards.
+    #[doc(hidden)]
+    pub fn encode_pieces<E>(
+        &self,
+        row: u32,
+        is_wanted: impl Fn(usize) -> bool,
         mut read: impl FnMut(u64, &mut [u8]) -> Result<(), E>,
     ) -> Result<Vec<EncodedPiece>, E> {
         let layout = &self.stripe.layout;
@@ -307,12 +318,20 @@ impl StripeEncoder {
             .iter_mut()
             .map(|value| &mut value[PIECE_HEADER_BYTES..])
             .collect();
-        self.coder.parity(&inputs, &mut outputs);
-        let finish = |(shard, mut value): (u32, Vec<u8>)| EncodedPiece {
-            header: finish_piece(&self.stripe, shard, row, &mut value),
-            value: self.buffers.lend(value),
-        };
-        Ok((0..).zip(values).map(finish).collect())
+        if (k..layout.geometry().total()).any(&is_wanted) {
+            self.coder.parity(&inputs, &mut outputs);
+        }
+        let mut pieces = Vec::new();
+        for (shard, mut value) in (0_u32..).zip(values) {
+            match is_wanted(shard as usize) {
+                true => pieces.push(EncodedPiece {
+                    header: finish_piece(&self.stripe, shard, row, &mut value),
+                    value: self.buffers.lend(value),
+                }),
+                false => self.buffers.give_back(value),
+            }
+        }
+        Ok(pieces)
     }
 }
 
