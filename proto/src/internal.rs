@@ -12,6 +12,6 @@ pub use crate::signatures::{Signatures, UnknownSignatures};
 pub use qsfs_types::internal::{
     AbsentTails, BackendClaim, ClusterClock, DiskCondition, Homes, JoinPreview,
     MIRROR_CHECK_EVERY_MS, MirrorReport, PUT_OFF_MAX, PreviewRequest, SafeState, SetAsideStatus,
-    StorageClaim, StorageKind, SurvivingState, TimeGap, VolumeFork, VolumeForks, VolumeSegment,
-    VolumeStorage, WitnessedTime, with_local_admin,
+    StorageClaim, StorageKind, SurvivingState, TimeGap, VolumeCapacity, VolumeFork, VolumeForks,
+    VolumeSegment, VolumeStorage, WitnessedTime, expected_shares, with_local_admin,
 };

@@ -19,10 +19,12 @@ use parking_lot::{Mutex, RwLock};
 use qsfs_link::Class;
 use qsfs_proto::api::{Backend, Intent, MetadError, Verdict};
 use qsfs_proto::backoff::Backoff;
+use qsfs_proto::internal::expected_shares;
 use qsfs_zdb::client::{ClientConfig, ClientError, ClientTls, Password, Traffic, ZdbClient};
 use qsfs_zstor::id::{BackendId, VolumeId};
+use qsfs_zstor::internal::{DiskShares, SizedBackend};
 use qsfs_zstor::placement::{Candidate, Site, capacity_per_shard, narrowed_geometry};
-use qsfs_zstor::policy::Geometry;
+use qsfs_zstor::policy::{Geometry, Policy};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
@@ -266,6 +268,14 @@ struct PendingDeletions {
     bytes: BTreeMap<BackendId, u64>,
 }
 
+/// Without a measurement, the capacity is the best guess.
+fn free_bytes(estimates: &BTreeMap<BackendId, FreeSpaceEstimate>, backend: &Backend) -> u64 {
+    let estimate = estimates
+        .get(&backend.id)
+        .and_then(FreeSpaceEstimate::free_bytes);
+    estimate.unwrap_or(backend.capacity_bytes)
+}
+
 /// Known backends with their connections, free space and recent failures.
 pub struct Backends {
     pub(crate) cluster: Arc<dyn Cluster>,
@@ -273,6 +283,8 @@ pub struct Backends {
     known: RwLock<BTreeMap<BackendId, ConnectedBackend>>,
     free_space: RwLock<BTreeMap<BackendId, FreeSpaceEstimate>>,
     deleting: RwLock<PendingDeletions>,
+    /// For each backend, the backend that stands for its disk.
+    disks: Mutex<BTreeMap<BackendId, BackendId>>,
     /// The number of backends whose disks wait for their time of maintenance.
     pub(crate) resting: Mutex<usize>,
     /// The volume whose storage limit applies.
@@ -302,6 +314,7 @@ impl Backends {
             known: RwLock::default(),
             free_space: RwLock::default(),
             deleting: RwLock::default(),
+            disks: Mutex::default(),
             resting: Mutex::default(),
             volume: None,
             limited: Mutex::default(),
@@ -338,6 +351,9 @@ impl Backends {
         let ids: BTreeSet<BackendId> = listed.iter().map(|backend| backend.id).collect();
         if !facts.is_empty() {
             *self.resting.lock() = facts.iter().filter(|facts| facts.is_resting).count();
+            self.disks
+                .lock()
+                .extend(facts.iter().map(|one| (one.backend, one.disk())));
             let mut deleting = self.deleting.write();
             deleting.answer += 1;
             let bytes = facts.iter().map(|one| (one.backend, one.deleting_bytes));
@@ -562,6 +578,19 @@ impl Backends {
 
     /// Backends that may get new shards, except `without`.
     pub fn candidates(&self, without: &BTreeSet<BackendId>) -> Vec<Candidate> {
+        self.sized_candidates(without)
+            .into_iter()
+            .map(Candidate::from)
+            .collect()
+    }
+
+    /// The backend that stands for the disk of this one.
+    pub(crate) fn disk_of(&self, id: BackendId) -> BackendId {
+        self.disks.lock().get(&id).copied().unwrap_or(id)
+    }
+
+    /// Like [`Self::candidates`], as inputs of placement.
+    pub(crate) fn sized_candidates(&self, without: &BTreeSet<BackendId>) -> Vec<SizedBackend> {
         let free_space = self.free_space.read();
         self.known
             .read()
@@ -569,14 +598,8 @@ impl Backends {
             .map(|known| &known.backend)
             .filter(|backend| backend.verdict == Verdict::Up && backend.intent == Intent::Serve)
             .filter(|backend| !without.contains(&backend.id))
-            .map(|backend| Candidate {
-                backend: backend.id,
-                location: backend.location.clone(),
-                node: backend.node.clone(),
-                free_bytes: free_space
-                    .get(&backend.id)
-                    .and_then(FreeSpaceEstimate::free_bytes)
-                    .unwrap_or(backend.capacity_bytes),
+            .map(|backend| {
+                backend.sized(self.disk_of(backend.id), free_bytes(&free_space, backend))
             })
             .collect()
     }
@@ -688,10 +711,7 @@ impl Backends {
             .map(|known| &known.backend)
             .filter(|backend| backend.verdict != Verdict::Lost && backend.intent == Intent::Serve);
         for backend in staying {
-            let left = free_space
-                .get(&backend.id)
-                .and_then(FreeSpaceEstimate::free_bytes)
-                .unwrap_or(backend.capacity_bytes)
+            let left = free_bytes(&free_space, backend)
                 .saturating_add(freed.get(&backend.id).copied().unwrap_or(0));
             total.push(backend.capacity_bytes);
             free.push(left.min(backend.capacity_bytes));
@@ -705,6 +725,22 @@ impl Backends {
             left_bytes: plain(&free),
         })?;
         Some(self.limited.lock().cut(space, geometry, !freed.is_empty()))
+    }
+
+    /// Returns what the disks give this policy once all pending deletions are done.
+    pub(crate) fn shares(&self, policy: &Policy) -> DiskShares {
+        let deleting = self.deleting.read();
+        let free_space = self.free_space.read();
+        let known = self.known.read();
+        expected_shares(
+            policy,
+            &Vec::from_iter(known.values().map(|known| &known.backend)),
+            |backend| {
+                let freed = deleting.bytes.get(&backend.id).copied().unwrap_or(0);
+                let left = free_bytes(&free_space, backend).saturating_add(freed);
+                backend.sized(self.disk_of(backend.id), left.min(backend.capacity_bytes))
+            },
+        )
     }
 
     /// Reduces the known free space of a backend by bytes that were just stored there.

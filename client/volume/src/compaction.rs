@@ -413,8 +413,11 @@ impl Compaction {
     }
 
     fn pressure(&self) -> Pressure {
+        // `df` counts dead data as free. But without any room, the copies would survive less than their originals.
+        let safe = self.volume_store.space_at_policy(0);
+        let is_policy_short = safe.is_some_and(|safe| safe.left_bytes > 0 && safe.is_nearly_full());
         match self.volume_store.space() {
-            Some(space) if space.is_nearly_full() => Pressure::ShortOfSpace,
+            Some(space) if space.is_nearly_full() || is_policy_short => Pressure::ShortOfSpace,
             Some(space) if !space.is_low() && self.is_written_to() => Pressure::Writing,
             _ => Pressure::AtRest,
         }

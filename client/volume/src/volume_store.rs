@@ -17,7 +17,8 @@ use qsfs_fs::store_api::{Capacity, DataExtent, Quota, Store, StoreError};
 use qsfs_link::Class;
 use qsfs_proto::api::Retention;
 use qsfs_zstor::id::DatafileId;
-use qsfs_zstor::policy::Geometry;
+use qsfs_zstor::placement::RequiredSurvival;
+use qsfs_zstor::policy::{Geometry, Policy};
 use std::ops::Range;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -40,7 +41,7 @@ pub struct VolumeStore {
     cache: Arc<Cache>,
     fetcher: Arc<Fetcher>,
     backends: Arc<Backends>,
-    geometry: parking_lot::Mutex<Geometry>,
+    policy: Mutex<Policy>,
     /// The volume's quota, or 0 if it has none.
     quota_bytes: AtomicU64,
     /// Whether the volume has retention, so that releasing a datafile need not free its space.
@@ -128,7 +129,7 @@ impl VolumeStore {
             cache,
             fetcher,
             backends,
-            geometry: geometry.into(),
+            policy: RequiredSurvival::default().with(geometry).into(),
             quota_bytes: AtomicU64::new(quota_bytes),
             is_retained: AtomicBool::default(),
             held_bytes: AtomicU64::default(),
@@ -143,6 +144,54 @@ impl VolumeStore {
     /// The space on the backends; `None` while no backend is known.
     pub fn space(&self) -> Option<VolumeSpace> {
         self.backends.volume_space(&self.local, self.geometry())
+    }
+
+    /// Returns the space at full policy once pending deletions are done and `dead_bytes` are freed. Writes are accepted
+    /// up to [`Self::space`], which is more if locations are uneven. `None` if the disks cannot meet the policy.
+    pub(crate) fn space_at_policy(&self, dead_bytes: u64) -> Option<VolumeSpace> {
+        let unpushed_bytes = self.local.unpushed_bytes();
+        let policy = *self.policy.lock();
+        let shares = self.backends.shares(&policy);
+        let total_bytes = Some(shares.total_bytes()).filter(|bytes| *bytes > 0)?;
+        let stored_bytes = self
+            .contents
+            .get()
+            .map_or(0, |contents| contents.committed.total().object);
+        // Free space does not show what data below policy will need, and is unknown for an absent home.
+        let unused_bytes = total_bytes.saturating_sub(stored_bytes.saturating_sub(dead_bytes));
+        let left_bytes = shares
+            .free_bytes()
+            .saturating_add(dead_bytes)
+            .min(unused_bytes);
+        let reserve_bytes = VolumeSpace {
+            total_bytes,
+            left_bytes,
+        }
+        .reserve_bytes(self.local.settings().datafile_bytes);
+        Some(VolumeSpace {
+            total_bytes,
+            left_bytes: left_bytes.saturating_sub(unpushed_bytes + reserve_bytes),
+        })
+    }
+
+    /// Returns what `df` offers, apart from the quota. `accepted` is [`Self::space`].
+    fn offered_bytes(&self, accepted: VolumeSpace) -> u64 {
+        let (deleting_bytes, mut dead_bytes) = self.returning_parts();
+        let soon_bytes = accepted.left_bytes.saturating_add(deleting_bytes);
+        let most = soon_bytes.saturating_add(dead_bytes);
+        // Scheduled snapshots are removed only when writes are about to fail, which may be long after the policy has.
+        if let Some((safe, contents)) = self.space_at_policy(0).zip(self.contents.get())
+            && !(VolumeSpace {
+                left_bytes: soon_bytes.saturating_sub(safe.left_bytes),
+                ..accepted
+            })
+            .is_nearly_full()
+            && !contents.namespace.has_user_snapshots()
+        {
+            dead_bytes = dead_bytes.saturating_sub(contents.namespace.snapshot_bytes());
+        }
+        self.space_at_policy(dead_bytes)
+            .map_or(most, |safe| safe.left_bytes.min(most))
     }
 
     /// Returns the space that the volume will have once these dead bytes are released and the backends have done all
@@ -208,12 +257,18 @@ impl VolumeStore {
     /// Returns the space that the backends can free when it is needed: shards that wait for deletion, dead data that is
     /// not released yet, and data that only scheduled snapshots use. Under retention only the first is certain.
     fn returning_bytes(&self) -> u64 {
+        let (deleting, dead) = self.returning_parts();
+        deleting.saturating_add(dead)
+    }
+
+    /// Divides [`Self::returning_bytes`] into what waits for deletion, and the rest.
+    fn returning_parts(&self) -> (u64, u64) {
         let (deleting, answer) = self.backends.returning_room(self.geometry());
         if self.is_retained() {
-            return deleting;
+            return (deleting, 0);
         }
         let dead = self.dead_since.lock().most(answer, self.dead_bytes());
-        deleting.saturating_add(dead)
+        (deleting, dead)
     }
 
     /// Estimates the data that no file uses, whether it is committed or still to be pushed. The result is not exact,
@@ -235,12 +290,12 @@ impl VolumeStore {
     }
 
     fn geometry(&self) -> Geometry {
-        *self.geometry.lock()
+        self.policy.lock().geometry
     }
 
-    /// Sets the geometry with which free space is calculated, after a change of the volume's policy.
-    pub(crate) fn set_geometry(&self, geometry: Geometry) {
-        *self.geometry.lock() = geometry;
+    /// Sets the policy with which free space is calculated.
+    pub(crate) fn set_policy(&self, policy: Policy) {
+        *self.policy.lock() = policy;
     }
 
     /// Applies a new quota at once; 0 removes it.
@@ -439,8 +494,7 @@ impl Store for VolumeStore {
             return Capacity::default();
         };
         let allowed = self.quota().map_or(u64::MAX, |quota| quota.left_bytes);
-        let free_bytes = room.left_bytes.saturating_add(self.returning_bytes());
-        let free_bytes = free_bytes.min(allowed);
+        let free_bytes = self.offered_bytes(room).min(allowed);
         Capacity {
             total_bytes: self.used_bytes().saturating_add(free_bytes),
             free_bytes,

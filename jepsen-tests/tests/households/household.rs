@@ -5,7 +5,6 @@ use crate::disks::{Disk, DiskSet, Disks};
 use crate::events::HouseholdEvent;
 use crate::writer::{DATAFILE_BYTES, ModelWriter};
 use crate::{Count, DAY_MS, Fault, GIB};
-use qsfs_metad::placement::candidate;
 use qsfs_metad::plan::Limits;
 use qsfs_metad::plan::deleting_bytes::DeletingBytes;
 use qsfs_metad::plan::facts::Facts;
@@ -17,7 +16,8 @@ use qsfs_metad::state::{Outcome, State, apply};
 use qsfs_metad_state::testing::{VOLUME, client, genesis};
 use qsfs_proto::api::{Applied, BackendAddress, Mutation, VolumeSettings};
 use qsfs_zstor::id::{AgentId, DatafileId, KeyId, LocationName, Salt};
-use qsfs_zstor::placement::{RequiredSurvival, roomiest_policy};
+use qsfs_zstor::internal::advised_policy;
+use qsfs_zstor::placement::RequiredSurvival;
 use qsfs_zstor::policy::Policy;
 use qsfs_zstor::record::EncodingRecord;
 use rand::rngs::StdRng;
@@ -88,6 +88,7 @@ impl Household {
             is_traced: std::env::var_os("QSFS_HOUSEHOLD_TRACE").is_some(),
         };
         new.apply(genesis()).unwrap();
+        new.apply(Command::SetSharedDisks(BTreeMap::new())).unwrap();
         for _ in 0..[2, 3, 1, 2][usize::try_from(seed % 4).unwrap()] {
             new.add_home();
         }
@@ -269,13 +270,13 @@ impl Household {
             .backends()
             .filter(|backend| !self.disks.all[&backend.id].is_dead);
         let candidates: Vec<_> = alive
-            .map(|backend| candidate(backend, backend.capacity_bytes))
+            .map(|backend| backend.sized(backend.id, backend.capacity_bytes))
             .collect();
         let survive = RequiredSurvival {
             locations: u32::from(self.homes.len() > 1),
             nodes: 0,
         };
-        roomiest_policy(survive, 1, &candidates)
+        advised_policy(survive, 1, &candidates)
     }
 
     pub(crate) fn elect(&mut self) {

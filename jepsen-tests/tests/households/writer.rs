@@ -2,12 +2,12 @@
 
 use crate::household::Household;
 use crate::{Count, GIB};
-use qsfs_metad::placement::{candidate, place_stripe};
 use qsfs_metad_state::testing::{VOLUME, record};
-use qsfs_proto::api::{Head, Mutation, PlacementAnswer, Verdict};
+use qsfs_proto::api::{Head, Mutation, Verdict};
 use qsfs_volume::compaction::choose::{DatafileUse, Pressure, choose};
 use qsfs_zstor::id::{BackendId, DatafileId, Epoch, Salt, Stream};
-use qsfs_zstor::placement::narrowed_geometry;
+use qsfs_zstor::internal::place;
+use qsfs_zstor::placement::{Placement, narrowed_geometry};
 use qsfs_zstor::policy::{Geometry, Policy};
 use qsfs_zstor::record::EncodingRecord;
 use rand::Rng;
@@ -33,24 +33,26 @@ impl Household {
         policy: Policy,
         bytes: u64,
         reserve_bytes: u64,
-    ) -> Option<PlacementAnswer> {
+    ) -> Option<Placement> {
         let working = self.working_disks();
         let backends = self.leader.index.backends();
         let candidates: Vec<_> = backends
             .filter(|backend| working.has(backend.id) && backend.verdict < Verdict::Down)
             .map(|backend| {
-                candidate(
-                    backend,
+                backend.sized(
+                    backend.id,
                     self.disks.all[&backend.id]
                         .free_bytes()
                         .saturating_sub(reserve_bytes),
                 )
             })
             .collect();
-        place_stripe(
+        place(
             &policy,
+            policy.geometry,
             bytes.div_ceil(policy.geometry.data() as u64),
             &candidates,
+            &[],
         )
         .ok()
     }

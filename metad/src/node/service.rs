@@ -24,7 +24,6 @@ use super::planning::leader_memory::LeaderMemory;
 use super::status;
 use super::status::certificates::Certificates;
 use crate::log::storage::LogStore;
-use crate::placement;
 use crate::state::State;
 use crate::state::kv::KvError;
 use crate::state_machine::rows::Rows;
@@ -46,7 +45,7 @@ use qsfs_proto::server::{
 use qsfs_proto::status::Status;
 use qsfs_proto::watch::WatchRequest;
 use qsfs_zstor::id::{AgentId, BackendId, DatafileId, MetadId, Stream, VolumeId, VolumeName};
-use qsfs_zstor::placement::Candidate;
+use qsfs_zstor::internal::{SizedBackend, place};
 use qsfs_zstor::record::EncodingRecord;
 use std::sync::Arc;
 use std::time::Duration;
@@ -166,21 +165,33 @@ impl Service {
 }
 
 /// Backends that may take a new shard, with their free space.
-pub(super) fn candidates(memory: &LeaderMemory, backends: &[Backend]) -> Vec<Candidate> {
-    let serving = backends.iter().filter(|backend| {
-        backend.intent == Intent::Serve && matches!(backend.verdict, Verdict::Up | Verdict::Suspect)
+pub(super) fn candidates(
+    consensus: &Consensus,
+    memory: &LeaderMemory,
+) -> Result<Vec<SizedBackend>, KvError> {
+    let mut all = consensus.machine().read(|state| {
+        let sites = state.sites()?;
+        let serving = sites
+            .backends()
+            .filter(|one| one.intent == Intent::Serve && one.verdict < Verdict::Down);
+        // The load counts a push at once, and a report only some seconds later.
+        let sized = |one: &Backend| {
+            Ok(sites.sized(
+                one,
+                one.capacity_bytes
+                    .saturating_sub(state.backend_load(one.id)?.bytes),
+            ))
+        };
+        serving.map(sized).collect::<Result<Vec<_>, KvError>>()
+    })?;
+    memory.with_term(|term| {
+        for one in &mut all {
+            if let Some(reported) = term.facts.backends.get(&one.backend) {
+                one.free_bytes = one.free_bytes.min(reported.free_bytes);
+            }
+        }
     });
-    serving
-        .map(|backend| {
-            let facts = memory.with_term(|term| term.facts.backends.get(&backend.id).cloned());
-            // Without a report to this leader, the capacity is the best guess. A push that fails asks for another
-            // placement.
-            let free = facts
-                .flatten()
-                .map_or(backend.capacity_bytes, |facts| facts.free_bytes);
-            placement::candidate(backend, free)
-        })
-        .collect()
+    Ok(all)
 }
 
 #[async_trait]
@@ -431,10 +442,21 @@ impl MetadService for Service {
         shard_bytes: u64,
     ) -> Result<PlacementAnswer, CallError> {
         let volume = self.require_volume(volume)?;
-        let backends = self.read(|state| state.backends())?;
-        let candidates = candidates(&self.memory, &backends);
-        placement::place_stripe(&volume.policy, shard_bytes, &candidates)
-            .map_err(|unplaceable| MetadError::PolicyUnmet(unplaceable.missing).into())
+        let candidates =
+            candidates(&self.consensus, &self.memory).map_err(|error| unreadable_state(&error))?;
+        let placed = place(
+            &volume.policy,
+            volume.policy.geometry,
+            shard_bytes,
+            &candidates,
+            &[],
+        )
+        .map_err(|unplaceable| MetadError::PolicyUnmet(unplaceable.missing))?;
+        Ok(PlacementAnswer {
+            backends: placed.backends,
+            full_policy: placed.full_policy,
+            missing: placed.missing,
+        })
     }
 
     async fn status(&self, caller: &PeerIdentity) -> Result<Status, CallError> {

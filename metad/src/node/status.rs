@@ -2,6 +2,8 @@
 //! without I/O.
 
 mod absent_tails;
+mod advice;
+mod capacity;
 pub mod certificates;
 mod clocks;
 pub mod findings;
@@ -30,6 +32,7 @@ use super::membership::{copies, members};
 use super::peers::network::Network;
 use super::peers::node_info::NodeInfo;
 use super::planning::leader_memory::{LeaderMemory, LeaderTerm, WriterReport};
+use crate::placement::{SiteMap, largest_volume};
 use crate::plan::facts::Facts;
 use crate::plan::index::{Index, VolumeHealth};
 use crate::plan::unreachable::UnreachableAddress;
@@ -41,6 +44,7 @@ use crate::state::stranded::StrandedReport;
 use crate::state::volumes::VolumeTotals;
 use crate::state_machine::rows::Rows;
 use crate::stored_backup::writer::StoredBackupState;
+use capacity::ClusterCapacity;
 use certificates::Certificates;
 pub(crate) use clocks::{ClockFaults, ClockProber};
 use findings::{StatusInputs, VolumeInputs};
@@ -62,7 +66,9 @@ use qsfs_proto::status::{
     SCHEMA_VERSION, Status, StatusVerdict, VolumeStatus,
 };
 use qsfs_zstor::id::{BackendId, MetadId};
+use qsfs_zstor::internal::DiskShares;
 use qsfs_zstor::placement::RequiredSurvival;
+use qsfs_zstor::policy::Policy;
 pub(super) use record_scan::RecordScans;
 use shared_mounts::SharedMounts;
 use std::collections::BTreeMap;
@@ -102,6 +108,9 @@ struct StateView {
     volumes: Vec<(Volume, VolumeTotals, Drills)>,
     kits: Vec<VolumeKit>,
     backends: Vec<(Backend, BackendLoad)>,
+    sites: SiteMap,
+    /// The policy of the largest volume.
+    main_policy: Option<Policy>,
     /// The volumes whose tails a backend holds.
     tails: BTreeMap<BackendId, Vec<Volume>>,
     segments: BTreeMap<qsfs_zstor::id::VolumeId, Vec<TailSegment>>,
@@ -213,12 +222,18 @@ pub(super) async fn gather(
     }
     view.findings
         .extend(gaps.into_iter().map(|gap| gap.finding));
+    let capacity = ClusterCapacity::new(&state.sites, &state.backends, &view.facts);
+    let room_bytes = state
+        .main_policy
+        .and_then(|policy| capacity.room_for_shards(&policy));
+    let full_in_s =
+        room_bytes.and_then(|room| usage.full_in_s(capacity.stored_bytes, room, wall_ms));
     Ok(assemble(
         now_ms,
         &view,
         &state,
         (&members, &nodes, certificates),
-        usage.full_in_s(&state.backends, &view.facts, wall_ms),
+        (capacity, full_in_s),
         quorum(consensus, &members),
     ))
 }
@@ -274,6 +289,8 @@ fn state_view(state: &State<&Rows>, now_ms: u64) -> Result<StateView, KvError> {
         volumes,
         kits,
         backends,
+        sites: state.sites()?,
+        main_policy: largest_volume(state)?.map(|volume| volume.policy),
         tails: state.tails_by_backend()?,
         segments,
         stranded,
@@ -425,16 +442,18 @@ fn assemble(
     view: &LeaderView,
     state: &StateView,
     (members, nodes, certificates): (&[Member], &[Option<NodeInfo>], &Certificates),
-    full_in_s: Option<u64>,
+    (mut capacity, full_in_s): (ClusterCapacity<'_>, Option<u64>),
     quorum: QuorumStatus,
 ) -> Status {
-    let domains = FailureDomains::new(&state.backends, &view.facts, members, nodes);
-    let layout = Layout::new(members, nodes, &state.copies, &state.backends, view);
+    let domains = FailureDomains::new(&state.backends, &view.facts, members, nodes)
+        .without_counted(&state.sites);
+    let layout = Layout::new(members, nodes, &state.copies, view);
+    let mut disks_needed = Vec::new();
     let mut volumes: Vec<_> = state
         .volumes
         .iter()
         .map(|(volume, totals, drills)| {
-            let mut inputs = volume_inputs(volume, totals, drills, view, now_ms);
+            let mut inputs = volume_inputs(volume, totals, drills, (view, &state.sites), now_ms);
             if let Some(reason) = fence_of_writer(volume, view, &state.fenced) {
                 inputs.push_blocked = reason;
             }
@@ -452,7 +471,7 @@ fn assemble(
             if let Some(exposed) = tails::describe_exposed(state, view, volume, &inputs.status) {
                 inputs.status.survives = format!("{} {exposed}", inputs.status.survives);
             }
-            inputs.status.advice = layout.advice(volume, inputs.status.retention.is_some());
+            disks_needed.extend(capacity.describe(volume, &mut inputs.status));
             inputs
         })
         .collect();
@@ -486,7 +505,7 @@ fn assemble(
     found.extend(state.unfinished_recoveries.iter().filter(is_shown).cloned());
     pauses::find(&state.controls, now_ms, &mut found);
     found.extend(full_in_s.and_then(forecast::find));
-    found.extend(absent_tails);
+    found.extend(disks_needed.into_iter().chain(absent_tails));
     tails::find_blocked_drains(&inputs, &state.tails, &mut found);
     stranded::warn_of_unsearched(&state.unsearched, &mut found);
     found.extend(state.fork_findings.iter().cloned());
@@ -593,7 +612,7 @@ fn volume_inputs(
     volume: &Volume,
     totals: &VolumeTotals,
     drills: &Drills,
-    view: &LeaderView,
+    (view, sites): (&LeaderView, &SiteMap),
     now_ms: u64,
 ) -> VolumeInputs {
     let health = view.health.get(&volume.id).cloned().unwrap_or_default();
@@ -609,10 +628,10 @@ fn volume_inputs(
         .is_some_and(|since| now_ms.saturating_sub(since) > REPORT_FRESH_MS);
     let leads = view.leader_since_ms.is_some();
     let writes = volume.lease.is_some();
-    let untouched = LossBudget {
+    let untouched = || LossBudget {
         locations: volume.policy.survive_locations,
         nodes: volume.policy.survive_nodes,
-        backends: u32::try_from(volume.policy.geometry.parity()).unwrap_or(0),
+        backends: DiskShares::of(&volume.policy, &sites.in_service()).losable_disks(),
     };
     let said = report
         .map(|writer| writer.report.clone())
@@ -659,8 +678,9 @@ fn volume_inputs(
             set_aside: None,
             tail_absent: false,
             unrecorded: 0,
+            capacity: None,
             safe_state: view.safe_states.get(&volume.id).cloned(),
-            loss_budget: health.budget().unwrap_or(untouched),
+            loss_budget: health.budget().unwrap_or_else(untouched),
             may_still_fail: None,
             limited_by: Vec::new(),
             survives: String::new(),

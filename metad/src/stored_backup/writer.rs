@@ -20,7 +20,8 @@ use qsfs_proto::ticks::next_tick;
 use qsfs_shards::{NewObject, ShardClients};
 use qsfs_zstor::codec::ObjectIds;
 use qsfs_zstor::id::{AgentId, DatafileId, Epoch, Salt, Stream, VolumeId};
-use qsfs_zstor::placement::{Candidate, choose, narrowed_geometry};
+use qsfs_zstor::internal::{SizedBackend, place};
+use qsfs_zstor::placement::{narrowed_geometry, survival};
 use qsfs_zstor::policy::Policy;
 use qsfs_zstor::random::os_rng;
 use qsfs_zstor::record::EncodingRecord;
@@ -374,8 +375,18 @@ impl BackupWriter {
         let candidates = self.candidates(backends);
         let geometry = narrowed_geometry(policy.geometry, candidates.len());
         let is_placed_well = |part: &EncodingRecord| {
-            let is_candidate = |id| candidates.iter().any(|candidate| candidate.backend == id);
-            part.geometry == geometry && part.shards.iter().all(|shard| is_candidate(shard.backend))
+            let site = |id| {
+                Some(
+                    candidates
+                        .iter()
+                        .find(|candidate| candidate.backend == id)?
+                        .site(),
+                )
+            };
+            let sites = Vec::from_iter(part.shards.iter().map(|shard| site(shard.backend)));
+            let survives_disk =
+                survival(part.geometry, &sites).is_some_and(|left| left.backends > 0);
+            part.geometry == geometry && survives_disk && sites.iter().all(Option::is_some)
         };
         let verified = verified.filter(|verified| verified.time_ms == base.time_ms);
         if level < DIFFERENTIAL_LEVEL
@@ -449,7 +460,7 @@ impl BackupWriter {
                 .await
                 .map_err(other)??;
             let shard_bytes = object.stripe.layout().shard_bytes();
-            let placement = choose(&policy, geometry, shard_bytes, &candidates, &[]);
+            let placement = place(&policy, geometry, shard_bytes, &candidates, &[]);
             let record = object.record(
                 &placement
                     .map_err(|unplaceable| other(unplaceable.missing))?
@@ -470,17 +481,16 @@ impl BackupWriter {
         })
     }
 
-    fn candidates(&self, backends: &[Backend]) -> Vec<Candidate> {
+    fn candidates(&self, backends: &[Backend]) -> Vec<SizedBackend> {
         let candidate = |backend: &Backend| {
-            let free_bytes = self
-                .memory
-                .with_term(|term| Some(term.facts.backends.get(&backend.id)?.free_bytes))??;
-            (backend.intent == Intent::Serve).then(|| Candidate {
-                backend: backend.id,
-                location: backend.location.clone(),
-                node: backend.node.clone(),
-                free_bytes,
-            })
+            let sized = self.memory.with_term(|term| {
+                Some(
+                    term.index
+                        .sites()
+                        .sized(backend, term.facts.backends.get(&backend.id)?.free_bytes),
+                )
+            })?;
+            sized.filter(|_| backend.intent == Intent::Serve)
         };
         backends.iter().filter_map(candidate).collect()
     }

@@ -1,15 +1,18 @@
 //! All calls from metad to `zstor::placement`: for commits, new volumes, rebuilds and moves.
 
+use crate::state::State;
+use crate::state::kv::{Kv, KvError};
 use qsfs_types::api::{Backend, Intent, MetadError, PlacementAnswer, Verdict, Volume};
 use qsfs_types::status::LossBudget;
 use qsfs_zstor::id::{BackendId, VolumeName};
+use qsfs_zstor::internal::{DiskShares, SizedBackend, advised_policy, check_placeable};
 use qsfs_zstor::piece::PIECE_HEADER_BYTES;
 use qsfs_zstor::placement::{
     self, Candidate, RequiredSurvival, Site, Survival, UnmetPolicy, Unplaceable,
 };
 use qsfs_zstor::policy::Policy;
 use qsfs_zstor::record::EncodingRecord;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 #[doc(hidden)]
 pub use crate::compat::placement::*;
@@ -18,13 +21,92 @@ pub use crate::compat::placement::*;
 #[derive(Debug, Clone, Default)]
 pub struct SiteMap {
     backends: BTreeMap<BackendId, Backend>,
+    shared_disks: BTreeMap<BackendId, BackendId>,
 }
 
 impl SiteMap {
     /// Builds the map from the backends of the replicated state.
     pub fn new(backends: Vec<Backend>) -> Self {
         let backends = backends.into_iter().map(|b| (b.id, b)).collect();
-        Self { backends }
+        Self {
+            backends,
+            shared_disks: BTreeMap::new(),
+        }
+    }
+
+    /// Sets for each backend the backend that stands for its disk.
+    #[doc(hidden)]
+    pub fn with_disks(self, mut shared_disks: BTreeMap<BackendId, BackendId>) -> Self {
+        // A backend may have moved to another machine since.
+        let agent = |id: &BackendId| self.backend(*id).map(|backend| backend.agent);
+        shared_disks.retain(|id, disk| agent(id) == agent(disk));
+        Self {
+            shared_disks,
+            ..self
+        }
+    }
+
+    /// The backend that stands for the disk of this one.
+    #[doc(hidden)]
+    pub fn disk_of(&self, id: BackendId) -> BackendId {
+        self.shared_disks.get(&id).copied().unwrap_or(id)
+    }
+
+    /// A backend with `free_bytes` of free space, as an input of placement.
+    #[doc(hidden)]
+    pub fn sized(&self, backend: &Backend, free_bytes: u64) -> SizedBackend {
+        backend.sized(self.disk_of(backend.id), free_bytes)
+    }
+
+    /// The backends that take shards or may soon do so again, as if they were empty.
+    #[doc(hidden)]
+    pub fn in_service(&self) -> Vec<SizedBackend> {
+        let serving = self
+            .backends()
+            .filter(|one| one.intent == Intent::Serve && one.verdict != Verdict::Lost);
+        serving
+            .map(|one| self.sized(one, one.capacity_bytes))
+            .collect()
+    }
+
+    /// Like [`check_can_leave`], and knows which backends share a disk.
+    #[doc(hidden)]
+    pub fn check_can_leave(
+        &self,
+        leaving: BackendId,
+        volumes: &[Volume],
+    ) -> Result<(), BackendNeeded> {
+        let all = self.in_service();
+        let left = Vec::from_iter(all.iter().filter(|one| one.backend != leaving).cloned());
+        let others = Vec::from_iter(self.backends().filter(|one| one.id != leaving).cloned());
+        for Volume { name, policy, .. } in volumes
+            .iter()
+            .filter(|one| check_placeable(&one.policy, &all).is_ok())
+        {
+            // A volume that has a disk for each shard must not silently survive fewer lost disks afterwards.
+            let is_spread = DiskShares::of(policy, &all).highest_limit() == 1;
+            let spread = if is_spread {
+                check_policy(policy, &others)
+            } else {
+                Ok(())
+            };
+            if let Err(missing) = spread.and_then(|()| check_placeable(policy, &left)) {
+                let other = advised_policy(possible_survival(policy, &left), 1, &left);
+                let or_else = other.map(|other| {
+                    format!(
+                        ", or see the plan of `qsfs volume set {name} {}`",
+                        other.as_options()
+                    )
+                });
+                return Err(BackendNeeded {
+                    backend: leaving,
+                    volume: name.clone(),
+                    missing,
+                    or_else: or_else.unwrap_or_default(),
+                });
+            }
+        }
+        Ok(())
     }
 
     /// The backend with this id.
@@ -37,8 +119,11 @@ impl SiteMap {
         self.backends.values()
     }
 
-    fn site(&self, id: BackendId) -> Option<Site> {
-        self.backends.get(&id).map(site)
+    pub(crate) fn site(&self, id: BackendId) -> Option<Site> {
+        Some(Site {
+            backend: self.disk_of(id),
+            ..site(self.backend(id)?)
+        })
     }
 }
 
@@ -112,7 +197,7 @@ pub(crate) fn is_on_last_backend(record: &EncodingRecord) -> bool {
     matches!(&record.shards[..], [first, second] if first.backend == second.backend)
 }
 
-/// Checks that a volume with this policy can be created on the backends that have joined.
+/// Checks that a volume with this policy can be created on the backends that have joined, with one for each shard.
 pub fn check_policy(policy: &Policy, backends: &[Backend]) -> Result<(), UnmetPolicy> {
     let candidates: Vec<_> = backends
         .iter()
@@ -129,13 +214,15 @@ pub fn check_policy(policy: &Policy, backends: &[Backend]) -> Result<(), UnmetPo
 /// A backend cannot be drained or retired, because the policy of a volume needs it.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "without backend {backend} the policy of volume {volume} cannot be met: {missing}; add another backend first"
+    "without backend {backend} the policy of volume {volume} cannot be met: {missing}; add another backend \
+     first{or_else}"
 )]
 #[non_exhaustive]
 pub struct BackendNeeded {
     backend: BackendId,
     volume: VolumeName,
     missing: UnmetPolicy,
+    or_else: String,
 }
 
 impl From<BackendNeeded> for MetadError {
@@ -150,20 +237,32 @@ pub fn check_can_leave(
     volumes: &[Volume],
     all: &[Backend],
 ) -> Result<(), BackendNeeded> {
-    let left = all.iter().filter(|backend| backend.id != leaving).cloned();
-    let left: Vec<Backend> = left.collect();
-    for volume in volumes {
-        if let Err(missing) = check_policy(&volume.policy, &left)
-            && check_policy(&volume.policy, all).is_ok()
-        {
-            return Err(BackendNeeded {
-                backend: leaving,
-                volume: volume.name.clone(),
-                missing,
-            });
-        }
+    SiteMap::new(all.to_vec()).check_can_leave(leaving, volumes)
+}
+
+/// The losses that a policy names, without those that would leave none of these backends.
+#[doc(hidden)]
+pub fn possible_survival(policy: &Policy, backends: &[SizedBackend]) -> RequiredSurvival {
+    let but_one = |count: usize| u32::try_from(count.saturating_sub(1)).unwrap_or(u32::MAX);
+    let locations = BTreeSet::from_iter(backends.iter().map(|one| &one.location));
+    let nodes = BTreeSet::from_iter(backends.iter().map(|one| (&one.location, &one.node)));
+    RequiredSurvival {
+        locations: policy.survive_locations.min(but_one(locations.len())),
+        nodes: policy.survive_nodes.min(but_one(nodes.len())),
     }
-    Ok(())
+}
+
+/// The volume that stores most. Figures about the space of the whole cluster assume its policy.
+#[doc(hidden)]
+pub fn largest_volume<K: Kv>(state: &State<K>) -> Result<Option<Volume>, KvError> {
+    let mut sized = Vec::new();
+    for volume in state.volumes()? {
+        sized.push((state.volume_totals(volume.id)?.bytes, volume));
+    }
+    Ok(sized
+        .into_iter()
+        .max_by_key(|(bytes, _)| *bytes)
+        .map(|(_, volume)| volume))
 }
 
 /// Chooses the backends for the shards of a new stripe. The `candidates` are up or may soon be up again.

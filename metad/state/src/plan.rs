@@ -33,6 +33,7 @@ pub(crate) mod offers;
 pub mod rebalance;
 pub mod rebuild;
 pub(crate) mod safe_state;
+mod shared_disks;
 mod stopgaps;
 mod take_back;
 pub mod unreachable;

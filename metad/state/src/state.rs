@@ -414,6 +414,7 @@ fn run<K: Kv>(
             backends::set_failed(state, failed)?;
             Ok(Reply::Applied(Applied::Done))
         }
+        Command::SetSharedDisks(disks) => backends::set_shared_disks(state, disks),
         Command::MergeChoices(merge) => {
             lost_changes::merge(state, merge, now_ms)?;
             Ok(Reply::Applied(Applied::Done))

@@ -14,8 +14,8 @@ use crate::api::{
 };
 use crate::internal::{
     AbsentTails, BackendClaim, DiskCondition, MirrorReport, SafeState, SetAsideStatus,
-    StorageClaim, StorageKind, SurvivingState, VolumeFork, VolumeForks, VolumeSegment,
-    VolumeStorage,
+    StorageClaim, StorageKind, SurvivingState, VolumeCapacity, VolumeFork, VolumeForks,
+    VolumeSegment, VolumeStorage,
 };
 use crate::query::{Answer, Query};
 use crate::server::{CallError, RequestId};
@@ -603,6 +603,12 @@ arb_struct!(SurvivingState {
     newer_bytes,
     position
 });
+arb_struct!(VolumeCapacity {
+    total_bytes,
+    free_bytes,
+    unusable_bytes,
+    advice
+});
 arb_struct!(SetAsideStatus { state, epoch });
 arb_struct!(VolumeFork {
     epoch,
@@ -627,6 +633,7 @@ arb_struct!(VolumeStatus {
     set_aside,
     tail_absent,
     unrecorded,
+    capacity,
     mirrors,
     to_reencode,
     name,

@@ -11,8 +11,8 @@ use crate::api::{
 };
 use crate::internal::{
     AbsentTails, BackendClaim, DiskCondition, MirrorReport, SafeState, SetAsideStatus,
-    StorageClaim, StorageKind, SurvivingState, TimeGap, VolumeSegment, VolumeStorage,
-    WitnessedTime,
+    StorageClaim, StorageKind, SurvivingState, TimeGap, VolumeCapacity, VolumeSegment,
+    VolumeStorage, WitnessedTime,
 };
 use crate::raft::RaftRpc;
 use crate::status::{
@@ -511,6 +511,12 @@ wire_struct!(SurvivingState {
     newer_bytes,
     position
 });
+wire_struct!(VolumeCapacity {
+    total_bytes,
+    free_bytes,
+    unusable_bytes,
+    advice
+});
 wire_struct!(SetAsideStatus { state, epoch });
 wire_struct!(SafeState {
     time_ms,
@@ -525,6 +531,7 @@ wire_struct!(VolumeStatus {
     set_aside,
     tail_absent,
     unrecorded,
+    capacity,
     mirrors,
     name,
     policy,

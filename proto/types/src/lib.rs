@@ -7,6 +7,7 @@
 
 pub mod api;
 pub mod backoff;
+mod capacity;
 pub mod clock;
 mod cluster_clock;
 mod error_kind;

@@ -204,6 +204,9 @@ pub struct VolumeStatus {
     /// Datafiles that files use, and of which a recovery has found nothing. `unreadable` does not count them.
     #[serde(default)]
     pub unrecorded: u64,
+    /// What the disks hold at the policy. `None` if they cannot meet it, and from older versions.
+    #[serde(default)]
+    pub capacity: Option<crate::internal::VolumeCapacity>,
 }
 
 impl VolumeStatus {

@@ -20,11 +20,33 @@ pub(crate) mod codec {
 }
 
 pub(crate) mod placement {
+    use crate::internal::{DiskShares, SizedBackend, advised_policy};
     use crate::placement::{
         Candidate, RequiredSurvival, Survival, capacity_per_shard, exact_policy, meets_policy,
         safest_policy, smallest_policy,
     };
     use crate::policy::{Geometry, Policy};
+
+    /// Returns how many bytes of data fit into the free space at full policy.
+    #[doc(hidden)]
+    pub fn room(backends: &[Candidate], policy: Policy) -> u64 {
+        DiskShares::of(
+            &policy,
+            &Vec::from_iter(backends.iter().map(SizedBackend::from)),
+        )
+        .free_bytes()
+    }
+
+    /// Returns the policy with the most room that survives these losses, and that of `parity_min` backends.
+    #[doc(hidden)]
+    pub fn roomiest_policy(
+        survive: RequiredSurvival,
+        parity_min: usize,
+        backends: &[Candidate],
+    ) -> Option<Policy> {
+        let backends = Vec::from_iter(backends.iter().map(SizedBackend::from));
+        advised_policy(survive, parity_min.try_into().ok()?, &backends)
+    }
 
     /// Former name of [`RequiredSurvival`].
     #[deprecated = "use `RequiredSurvival`"]

@@ -3,4 +3,10 @@
 pub use crate::codec::remains::StripeRemains;
 pub use crate::codec::spare_buffers::{SharedSpareBuffers, SpareBuffers};
 pub use crate::key::RetiredKeys;
+pub use crate::placement::advice::{WantedDisk, advised_policy};
+pub use crate::placement::capacity::DiskShares;
+pub use crate::placement::choose::place;
+pub use crate::placement::disks::SizedBackend;
+pub use crate::placement::geometry::check_placeable;
+pub use crate::placement::moves::repair;
 pub use crate::placement::names::{NamesMargin, names_geometry, names_margin, place_names};

@@ -1,15 +1,13 @@
 //! Decides which backend gets which shard, and computes which losses a stripe survives. Commits, repairs and audits all
 //! use these functions.
 //!
-//! A policy requires that a stripe survives the loss of any `L` locations and of any `N` nodes. Besides, every shard
-//! should have its own backend. When not all of this is possible, requirements are relaxed in this order: survival of
-//! locations (one by one), survival of nodes (one by one), one backend per shard (two shards per backend, then three,
-//! ...). The loss of any one backend must always be survivable. A stripe is not below policy merely because some of its
-//! shards share a backend. Stripes of journals and checkpoints keep a further shard to spare where they can.
+//! A policy requires that a stripe survives the loss of any `L` locations and of any `N` nodes. A disk takes several
+//! shards of a stripe before any of that is given up. Then the survival of nodes is relaxed one by one, and that of
+//! locations last. The loss of any one backend must always be survivable. Stripes of journals and checkpoints keep a
+//! further shard to spare where they can.
 //!
 //! Invariants: the functions are pure and deterministic, whatever the order of the candidates; a placement is at full
-//! policy whenever that is possible; shards are spread evenly over locations, then nodes, then backends, then by free
-//! space.
+//! policy whenever that is possible; each disk gets the share that the capacity model in `capacity.rs` gives it.
 //!
 //! - [`survival`], [`meets_policy`]: the losses that a stripe survives, and whether they satisfy its policy
 //! - [`choose`]: a placement for a new stripe, or for the missing shards of an existing one
@@ -19,12 +17,14 @@
 //! - [`exact_policy`], [`smallest_policy`]: the policy of a new volume; requirements are never relaxed
 //! - [`narrowed_geometry`]: the geometry of new stripes while too few backends are up for that of the policy
 
-mod capacity;
-mod choose;
-mod geometry;
-mod moves;
+pub(crate) mod advice;
+pub(crate) mod capacity;
+pub(crate) mod choose;
+pub(crate) mod disks;
+mod fill;
+pub(crate) mod geometry;
+pub(crate) mod moves;
 pub(crate) mod names;
-mod roomiest;
 mod tree;
 
 use crate::id::{BackendId, LocationName, NodeName};
@@ -38,8 +38,6 @@ pub use geometry::{
     smallest_policy,
 };
 pub use moves::{Moves, moves};
-#[doc(hidden)]
-pub use roomiest::{room, roomiest_policy};
 
 #[doc(hidden)]
 pub use crate::compat::placement::*;
@@ -146,5 +144,7 @@ fn losable(counts: impl Iterator<Item = usize>, spare: usize) -> u32 {
     u32::try_from(fits.count()).expect("at most SHARDS_MAX domains hold shards")
 }
 
+#[cfg(test)]
+mod layout_tests;
 #[cfg(test)]
 mod tests;

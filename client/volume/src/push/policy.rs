@@ -3,7 +3,8 @@
 use super::transfer::TransferContext;
 use qsfs_proto::api::MetadError;
 use qsfs_zstor::id::DatafileId;
-use qsfs_zstor::placement::{self, choose, survival};
+use qsfs_zstor::internal::place;
+use qsfs_zstor::placement::{self, survival};
 use qsfs_zstor::record::{EncodingRecord, ShardState};
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -43,11 +44,16 @@ pub fn meets_policy(context: &TransferContext, record: &EncodingRecord) -> bool 
             .flatten()
     };
     let sites: Vec<_> = record.shards.iter().map(site).collect();
-    // Even a policy that names no location and no node must survive the loss of a backend.
-    let is_spread = record
-        .shards
-        .windows(2)
-        .any(|pair| pair[0].backend != pair[1].backend);
+    // Even a policy that names no location and no node must survive the loss of a disk.
+    let disks = Vec::from_iter(
+        record
+            .shards
+            .iter()
+            .map(|shard| context.backends.disk_of(shard.backend)),
+    );
+    let is_spread = disks.iter().all(|disk| {
+        disks.iter().filter(|other| *other == disk).count() <= record.geometry.parity()
+    });
     is_spread
         && survival(record.geometry, &sites)
             .is_some_and(|survival| placement::meets_policy(&context.policy(), &survival))
@@ -59,8 +65,8 @@ pub fn can_meet_policy(context: &TransferContext) -> bool {
     let policy = context.policy();
     let geometry = policy.geometry;
     let shard_bytes = context.store.settings().datafile_bytes / geometry.data() as u64;
-    let candidates = context.backends.candidates(&BTreeSet::new());
+    let candidates = context.backends.sized_candidates(&BTreeSet::new());
     let nothing_kept = vec![None; geometry.total()];
-    choose(&policy, geometry, shard_bytes, &candidates, &nothing_kept)
+    place(&policy, geometry, shard_bytes, &candidates, &nothing_kept)
         .is_ok_and(|placement| placement.full_policy)
 }

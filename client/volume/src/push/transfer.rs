@@ -188,7 +188,7 @@ fn geometry_with_margin(context: &TransferContext, file: &LocalFile) -> Option<G
     // The margin at most doubles the size, and the datafile itself already counts as used.
     let space = backends.volume_space(&context.store, policy.geometry)?;
     let shard_bytes = file.bytes.div_ceil(geometry.data() as u64);
-    let candidates = backends.candidates(&backends.unfit());
+    let candidates = backends.sized_candidates(&backends.unfit());
     (space.left_bytes >= file.bytes
         && place_names(&policy, shard_bytes, &candidates, &[]).is_some())
     .then_some(geometry)

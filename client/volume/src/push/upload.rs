@@ -23,8 +23,8 @@ use qsfs_proto::api::MetadError;
 use qsfs_zdb::client::ClientError;
 use qsfs_zstor::codec::{EncodedPiece, PIECE_BYTES, ShardHashes, Stripe, StripeEncoder};
 use qsfs_zstor::id::{BackendId, Epoch, ShardHash};
-use qsfs_zstor::internal::{SpareBuffers, names_geometry, place_names};
-use qsfs_zstor::placement::{Placement, choose};
+use qsfs_zstor::internal::{SpareBuffers, names_geometry, place, place_names};
+use qsfs_zstor::placement::Placement;
 use qsfs_zstor::policy::{Geometry, Policy};
 use qsfs_zstor::record::EncodingRecord;
 use std::collections::{BTreeMap, BTreeSet};
@@ -243,6 +243,8 @@ struct Attempt<'a> {
 
 /// What the rows share while they are sent to one set of backends.
 struct Pass {
+    /// The round in which each shard is sent. The shards of one disk take turns, so that each lies there in one run.
+    rounds: Vec<usize>,
     /// The turn to send, until the last row is on its way.
     sending: Mutex<Option<OwnedMutexGuard<()>>>,
     /// A row has a permit until its last piece is sent.
@@ -250,6 +252,12 @@ struct Pass {
     /// The shards whose backend has not answered the newest piece.
     doubted: Mutex<BTreeSet<usize>>,
     failed: Mutex<BTreeMap<usize, ClientError>>,
+}
+
+impl Pass {
+    fn last_round(&self) -> usize {
+        self.rounds.iter().copied().max().unwrap_or(0)
+    }
 }
 
 impl Attempt<'_> {
@@ -343,7 +351,7 @@ impl Attempt<'_> {
             return Err(TransferError::Backends(why.to_owned()));
         }
         let hashes = self.upload.progress.lock().hashes.all();
-        let hashes = hashes.expect("every row was encoded at least once");
+        let hashes = hashes.expect("every piece was encoded at least once");
         let record = self.upload.stripe.record(&hashes, &placement.backends)?;
         let full_policy = placement.full_policy;
         // Add the last error, because it contains the address that could not be reached.
@@ -394,11 +402,8 @@ impl Attempt<'_> {
                     .any(|backend| without.contains(backend) || unfit.contains(backend))
             {
                 let mut backends = answer.backends;
-                if backends.len() < geometry.total() {
-                    // metad has placed the copies that the policy needs. A journal has as many again.
-                    let candidates = route.backends.candidates(&(&without | unfit));
-                    backends = place_names(policy, shard_bytes, &candidates, &backends)
-                        .unwrap_or_else(|| backends.repeat(2));
+                if self.upload.has_names_geometry() {
+                    backends = self.with_margin(backends, &(&without | unfit));
                 }
                 let full_policy = answer.full_policy;
                 let missing = answer.missing;
@@ -431,13 +436,33 @@ impl Attempt<'_> {
         };
         without.extend(unfit);
         let choose_without = |without: &BTreeSet<BackendId>| {
-            let candidates = route.backends.candidates(without);
-            choose(policy, geometry, shard_bytes, &candidates, kept)
+            let candidates = route.backends.sized_candidates(without);
+            place(policy, geometry, shard_bytes, &candidates, kept)
         };
         choose_without(&without)
             // As a last resort, use backends that failed earlier, but never a backend that failed in this attempt.
             .or_else(|_| choose_without(unfit))
             .map_err(|unplaceable| TransferError::Placement(unplaceable.missing))
+    }
+
+    /// Turns the backends that metad has chosen for contents into those of a journal or a checkpoint.
+    fn with_margin(&self, chosen: Vec<BackendId>, without: &BTreeSet<BackendId>) -> Vec<BackendId> {
+        let backends = self.route.backends;
+        let shard_bytes = self.upload.stripe.layout().stored_shard_bytes();
+        // Names are spread as far as possible, even where contents share a disk to fill it.
+        let disks = BTreeSet::from_iter(chosen.iter().map(|id| backends.disk_of(*id)));
+        let first = if disks.len() == chosen.len() {
+            &chosen[..]
+        } else {
+            &[]
+        };
+        place_names(
+            &self.upload.conditions.policy,
+            shard_bytes,
+            &backends.sized_candidates(without),
+            first,
+        )
+        .unwrap_or_else(|| chosen.repeat(self.upload.geometry().total() / chosen.len()))
     }
 
     /// Stores the pieces that these backends do not have yet. Returns the shards that failed.
@@ -446,14 +471,26 @@ impl Attempt<'_> {
         backends: &[BackendId],
     ) -> Result<BTreeMap<usize, ClientError>, TransferError> {
         let rows_at_once = (ROW_BYTES_MAX / (backends.len() * PIECE_BYTES as usize)).clamp(1, 16);
+        let rows = self.upload.encoder.rows();
+        let disks = Vec::from_iter(backends.iter().map(|id| self.route.backends.disk_of(*id)));
+        let round_of = |shard: usize| {
+            disks[..shard]
+                .iter()
+                .filter(|disk| rows > 1 && **disk == disks[shard])
+                .count()
+        };
         let pass = Pass {
+            rounds: (0..backends.len()).map(round_of).collect(),
             sending: Mutex::new(self.wait_for_turn_to_send().await),
             rows_in_memory: Arc::new(Semaphore::new(rows_at_once)),
             doubted: Mutex::default(),
             failed: Mutex::default(),
         };
-        let mut rows = stream::iter(0..self.upload.encoder.rows())
-            .map(|row| self.store_row(row, backends, &pass))
+        let steps = Vec::from_iter(
+            (0..=pass.last_round()).flat_map(|round| (0..rows).map(move |row| (round, row))),
+        );
+        let mut rows = stream::iter(steps)
+            .map(|step| self.store_row(step, backends, &pass))
             .buffer_unordered(UNCONFIRMED_ROWS_MAX);
         while let Some(row) = rows.next().await {
             row?;
@@ -496,12 +533,17 @@ impl Attempt<'_> {
         done
     }
 
-    async fn encode_row(&self, row: u32) -> Result<Vec<EncodedPiece>, TransferError> {
+    async fn encode_row(
+        &self,
+        row: u32,
+        wanted: Vec<bool>,
+    ) -> Result<Vec<EncodedPiece>, TransferError> {
         let encoder = Arc::clone(&self.upload.encoder);
         let spool = Arc::clone(&self.upload.spool);
         let span = Span::current();
         let read = move |offset: u64, buf: &mut [u8]| spool.read_at(offset, buf);
-        let encode = move || span.in_scope(|| encoder.encode_row(row, read));
+        let encode =
+            move || span.in_scope(|| encoder.encode_pieces(row, |shard| wanted[shard], read));
         tokio::task::spawn_blocking(encode)
             .await?
             .map_err(TransferError::Spool)
@@ -509,13 +551,15 @@ impl Attempt<'_> {
 
     async fn store_row(
         &self,
-        row: u32,
+        (round, row): (usize, u32),
         backends: &[BackendId],
         pass: &Pass,
     ) -> Result<(), TransferError> {
         let upload = self.upload;
         let is_wanted = |shard: usize| {
-            !upload.has(shard, row, backends[shard]) && !pass.failed.lock().contains_key(&shard)
+            pass.rounds[shard] == round
+                && !upload.has(shard, row, backends[shard])
+                && !pass.failed.lock().contains_key(&shard)
         };
         // A piece is not kept until its answer arrives, so a second try encodes the row again.
         for is_second_try in [false, true] {
@@ -528,8 +572,9 @@ impl Attempt<'_> {
             if is_done() {
                 break;
             }
-            let pieces = self.paced(self.encode_row(row)).await?;
-            if row + 1 == upload.encoder.rows() {
+            let wanted = (0..backends.len()).map(is_wanted).collect();
+            let pieces = self.paced(self.encode_row(row, wanted)).await?;
+            if round == pass.last_round() && row + 1 == upload.encoder.rows() {
                 pass.sending.lock().take();
             }
             for piece in &pieces {
@@ -537,7 +582,7 @@ impl Attempt<'_> {
             }
             let wanted = pieces
                 .into_iter()
-                .enumerate()
+                .map(|piece| (piece.header.shard() as usize, piece))
                 .filter(|(shard, _)| is_wanted(*shard));
             let stores = wanted.map(move |(shard, piece)| {
                 let (backend, memory) = (backends[shard], Arc::clone(&memory));

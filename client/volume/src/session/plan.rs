@@ -289,6 +289,7 @@ impl SessionPlan<'_> {
             volume.settings.quota_bytes,
             tokio::runtime::Handle::current(),
         ));
+        store.set_policy(volume.policy);
         store
             .tail
             .with(|tail| tail.mode = options.fsync.unwrap_or(view.tail.fsync));

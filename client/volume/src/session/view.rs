@@ -172,7 +172,7 @@ fn apply_settings(
 ) {
     let volume = &view.volume;
     store.set_quota(volume.settings.quota_bytes);
-    store.set_geometry(volume.policy.geometry);
+    store.set_policy(volume.policy);
     store
         .tail
         .with(|tail| tail.mode = fsync.unwrap_or(view.tail.fsync));

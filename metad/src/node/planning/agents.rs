@@ -294,7 +294,10 @@ pub(crate) fn backend_facts(term: &LeaderTerm, now_ms: u64) -> Vec<BackendFacts>
             _ => 0,
         },
         // Only the status needs these names, and mounts ask often.
-        disks: Vec::new(),
+        disks: match term.index.sites().disk_of(facts.backend) {
+            own if own == facts.backend => Vec::new(),
+            other => vec![other.0.to_string()],
+        },
         path: String::new(),
         absent_tails: None,
         disk_condition: None,

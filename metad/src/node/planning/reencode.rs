@@ -15,7 +15,6 @@ use super::agents;
 use super::leader_memory::{LeaderMemory, LeaderTerm};
 use crate::node::consensus::Consensus;
 use crate::node::service::candidates;
-use crate::placement;
 use crate::plan::index::PAGE;
 use crate::state::command::Command;
 use qsfs_metad_state::internal::{has_outdated_geometry, names_without_margin, wider_stripe};
@@ -24,7 +23,7 @@ use qsfs_proto::backoff::Backoff;
 use qsfs_proto::ticks::next_idle_tick;
 use qsfs_zstor::codec::Stripe;
 use qsfs_zstor::id::{AgentId, BackendId, DatafileId, Salt, ShardHash, VolumeId};
-use qsfs_zstor::placement::Candidate;
+use qsfs_zstor::internal::{SizedBackend, place};
 use qsfs_zstor::policy::Geometry;
 use qsfs_zstor::random::os_rng;
 use qsfs_zstor::record::EncodingRecord;
@@ -228,17 +227,29 @@ impl Reencoder {
         controls.is_ok_and(|controls| controls.heal_paused_ms.is_some())
     }
 
-    fn candidates(&self) -> Result<Vec<Candidate>, ReencodeFailure> {
-        let mut backends = self.consensus.machine().read(|state| state.backends())?;
-        self.memory
-            .with_term(|term| backends.retain(|backend| can_reencode(term, backend)));
-        Ok(candidates(&self.memory, &backends))
+    fn candidates(&self) -> Result<Vec<SizedBackend>, ReencodeFailure> {
+        let sites = self.consensus.machine().read(|state| state.sites())?;
+        let mut all = candidates(&self.consensus, &self.memory)?;
+        self.memory.with_term(|term| {
+            all.retain(|one| {
+                sites
+                    .backend(one.backend)
+                    .is_some_and(|one| can_reencode(term, one))
+            })
+        });
+        Ok(all)
     }
 
     /// Chooses the backends of a stripe that meets the policy, in the order of its shards.
     fn place(&self, volume: &Volume, shard_bytes: u64) -> Result<Vec<BackendId>, ReencodeFailure> {
         let candidates = self.candidates()?;
-        let placed = placement::place_stripe(&volume.policy, shard_bytes, &candidates)?;
+        let placed = place(
+            &volume.policy,
+            volume.policy.geometry,
+            shard_bytes,
+            &candidates,
+            &[],
+        )?;
         match placed.full_policy {
             true => Ok(placed.backends),
             false => Err(placed.missing.into()),

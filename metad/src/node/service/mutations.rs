@@ -4,12 +4,14 @@ use super::{Service, leases};
 use crate::node::membership::copies;
 use crate::node::planning::leader_memory::{LeaderTerm, WriterReport};
 use crate::placement;
-use crate::state::command::Reply;
+use crate::state::command::{Command, Reply};
 use qsfs_metad_state::internal::volume_that_needs;
 use qsfs_proto::api::{Applied, Intent, MetadError, Mutation, RepairChange, Verdict};
 use qsfs_proto::identity::PeerIdentity;
 use qsfs_proto::server::{CallError, RequestId};
 use qsfs_zstor::id::{AgentId, BackendId, DatafileId, Epoch, VolumeId};
+use qsfs_zstor::internal::check_placeable;
+use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -243,6 +245,7 @@ impl Service {
         self.check_custody((caller, name), &mut mutation).await?;
         self.check_retirement(&mutation).await?;
         self.check_drain(&mutation)?;
+        self.allow_several_shards_on_a_disk(&mutation).await?;
         if let Mutation::SetMemberAddress { address, .. } = &mutation {
             super::join::check_address(address)?;
         }
@@ -320,6 +323,27 @@ impl Service {
         is_holder()
     }
 
+    /// Prepares the log for a policy that older versions would refuse. Fails while a node has such a version.
+    async fn allow_several_shards_on_a_disk(&self, mutation: &Mutation) -> Result<(), CallError> {
+        let (Mutation::CreateVolume { policy, .. }
+        | Mutation::RecoverVolume { policy, .. }
+        | Mutation::SetPolicy { policy, .. }) = mutation
+        else {
+            return Ok(());
+        };
+        let is_needed = self.read(|state| {
+            Ok(state.shared_disks()?.is_none()
+                && placement::check_policy(policy, &state.backends()?).is_err()
+                && check_placeable(policy, &state.sites()?.in_service()).is_ok())
+        })?;
+        if is_needed {
+            let command = Command::SetSharedDisks(BTreeMap::new());
+            self.consensus.wait_for_level(&command).await;
+            self.consensus.propose_internal(command).await?;
+        }
+        Ok(())
+    }
+
     /// Refuses to drain or retire a backend if the others could not meet the policy of a volume, unless the policy
     /// cannot be met with the backend either.
     fn check_drain(&self, mutation: &Mutation) -> Result<(), CallError> {
@@ -330,8 +354,8 @@ impl Service {
         else {
             return Ok(());
         };
-        let (volumes, all) = self.read(|state| Ok((state.kept_volumes()?, state.backends()?)))?;
-        placement::check_can_leave(*leaving, &volumes, &all)
+        let (volumes, all) = self.read(|state| Ok((state.kept_volumes()?, state.sites()?)))?;
+        all.check_can_leave(*leaving, &volumes)
             .map_err(|needed| MetadError::from(needed).into())
     }
 

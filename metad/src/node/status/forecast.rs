@@ -1,19 +1,15 @@
-//! Forecasts when the backends will be full.
+//! Forecasts when the room at full policy will be used up.
 //!
 //! Every node notes once a day how much the cluster stores, so a new leader has the same history. The sum counts the
 //! shards of all records, which repairs and moves do not change.
 
-use crate::state::backends::BackendLoad;
 use crate::state::kv::KvError;
 use crate::state_machine::StateMachine;
 use parking_lot::Mutex;
 use qsfs_disk::atomic_file::{self, FileMode};
-use qsfs_proto::api::{Backend, BackendFacts, Intent, Verdict};
 use qsfs_proto::status::{Finding, FindingKind, StatusVerdict};
 use qsfs_proto::units;
-use qsfs_zstor::id::BackendId;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 
@@ -76,26 +72,13 @@ impl UsageHistory {
         Some(samples.clone())
     }
 
-    /// The seconds until the first backend is full, if each keeps its share of the growth.
-    pub(super) fn full_in_s(
-        &self,
-        backends: &[(Backend, BackendLoad)],
-        facts: &BTreeMap<BackendId, BackendFacts>,
-        now_ms: u64,
-    ) -> Option<u64> {
-        let stored_bytes = backends.iter().map(|(_, load)| load.bytes).sum();
-        let spaces = backends.iter().filter_map(|(backend, load)| {
-            let takes_shards = backend.intent == Intent::Serve && backend.verdict < Verdict::Down;
-            let reported = facts
-                .get(&backend.id)
-                .filter(|facts| takes_shards && facts.healthy)?;
-            Some((load.bytes, reported.free_bytes))
-        });
+    /// The seconds until `room_bytes` more are stored.
+    pub(super) fn full_in_s(&self, stored_bytes: u64, room_bytes: u64, now_ms: u64) -> Option<u64> {
         let now = UsageSample {
             time_ms: now_ms,
             stored_bytes,
         };
-        full_in_s(*self.0.lock().first()?, now, spaces)
+        full_in_s(*self.0.lock().first()?, now, room_bytes)
     }
 }
 
@@ -109,28 +92,20 @@ fn stored_bytes(machine: &StateMachine) -> Result<u64, KvError> {
     })
 }
 
-/// `spaces` has the stored and the free bytes of each backend.
-fn full_in_s(
-    oldest: UsageSample,
-    now: UsageSample,
-    spaces: impl Iterator<Item = (u64, u64)>,
-) -> Option<u64> {
+fn full_in_s(oldest: UsageSample, now: UsageSample, room_bytes: u64) -> Option<u64> {
     let watched_ms = now
         .time_ms
         .checked_sub(oldest.time_ms)
         .filter(|ms| *ms >= DAY_MS)?;
     let grown_bytes = now.stored_bytes.checked_sub(oldest.stored_bytes)?;
-    let times = spaces.filter_map(|(stored_bytes, free_bytes)| {
-        let share = (u128::from(grown_bytes) * u128::from(stored_bytes))
-            .checked_div(now.stored_bytes.into())?;
-        (u128::from(free_bytes) * u128::from(watched_ms / 1_000)).checked_div(share)
-    });
-    u64::try_from(times.min()?).ok()
+    let seconds = (u128::from(room_bytes) * u128::from(watched_ms / 1_000))
+        .checked_div(grown_bytes.into())?;
+    u64::try_from(seconds).ok()
 }
 
 pub(super) fn find(full_in_s: u64) -> Option<Finding> {
     let text = format!(
-        "at the recent growth, the first backend is full in {}: add disks, or delete data",
+        "at the recent growth, the usable space is full in {}: add disks, or delete data",
         units::seconds(full_in_s)
     );
     (full_in_s < WARNING_S).then(|| {
@@ -155,11 +130,9 @@ mod tests {
     }
 
     #[test]
-    fn the_backend_that_fills_first_decides() {
-        let days = |oldest, now| {
-            let spaces = [(1_000, 5_000), (1_000, 2_000), (0, 1)];
-            full_in_s(oldest, now, spaces.into_iter()).map(|seconds| seconds * 1_000 / DAY_MS)
-        };
+    fn the_room_lasts_for_its_multiple_of_the_growth() {
+        let days =
+            |oldest, now| full_in_s(oldest, now, 4_000).map(|seconds| seconds * 1_000 / DAY_MS);
         assert_eq!(days(sample(0, 1_000), sample(10, 2_000)), Some(40));
         assert_eq!(days(sample(0, 2_000), sample(10, 2_000)), None);
         assert_eq!(days(sample(0, 3_000), sample(10, 2_000)), None);

@@ -1,30 +1,20 @@
-//! Says in plain words what the layout of the cluster gives a volume: which loss its files survive, what keeps working
-//! then, and whether the backends allow a better policy.
+//! Says in plain words what the layout of the cluster gives a volume: which loss its files survive, and what keeps
+//! working then.
 
 use super::LeaderView;
 use super::second_home::{MountAbility, SecondHome};
 use crate::node::peers::node_info::NodeInfo;
-use crate::placement;
-use crate::state::backends::BackendLoad;
 use crate::state::command::MemberRow;
-use qsfs_proto::api::{Backend, FollowerReport, Intent, Member, Verdict, Volume};
+use qsfs_proto::api::{FollowerReport, Member};
 use qsfs_proto::status::{Finding, FindingKind, LossBudget, VolumeStatus};
-use qsfs_zstor::placement::{Candidate, RequiredSurvival, room, roomiest_policy};
-use qsfs_zstor::policy::Policy;
-use std::collections::BTreeSet;
 
-/// A cheaper policy is worth re-encoding a volume if it gives this much more room.
-const WORTHWHILE_PERCENT: u64 = 10;
-
-/// The places of the metadata nodes and of the backends.
+/// The places of the metadata nodes.
 pub(super) struct Layout<'a> {
     members: &'a [Member],
     /// The reports of the members about themselves, in the same order.
     nodes: &'a [Option<NodeInfo>],
     /// The members that keep a copy at a second home.
     copies: &'a [MemberRow],
-    /// The backends that take shards, each with its whole capacity as free space.
-    backends: Vec<Candidate>,
     view: &'a LeaderView,
 }
 
@@ -35,30 +25,18 @@ pub(super) fn any(count: u32, kind: &str) -> String {
     }
 }
 
-fn bytes_per_byte(policy: Policy) -> f64 {
-    policy.geometry.total() as f64 / policy.geometry.data() as f64
-}
-
 impl<'a> Layout<'a> {
     pub(super) fn new(
         members: &'a [Member],
         nodes: &'a [Option<NodeInfo>],
         copies: &'a [MemberRow],
-        backends: &[(Backend, BackendLoad)],
         view: &'a LeaderView,
     ) -> Self {
-        let serves = |backend: &&Backend| {
-            backend.intent == Intent::Serve && backend.verdict != Verdict::Lost
-        };
-        let backends = backends.iter().map(|(backend, _)| backend).filter(serves);
         Self {
             members,
             nodes,
             copies,
             view,
-            backends: backends
-                .map(|backend| placement::candidate(backend, backend.capacity_bytes))
-                .collect(),
         }
     }
 
@@ -172,58 +150,6 @@ impl<'a> Layout<'a> {
             _ => "The volume works only while most metadata nodes run.".to_owned(),
         };
         format!("The files survive the loss of {loss}. {then}")
-    }
-
-    /// Returns the advice to change the policy, or an empty text. `has_retention` decides who may change it.
-    pub(super) fn advice(&self, volume: &Volume, has_retention: bool) -> String {
-        let Some(new) = self.better_policy(volume.policy) else {
-            return String::new();
-        };
-        let gain = match volume.policy.survive_locations {
-            0 => "can survive the loss of a whole location",
-            _ => "can be as safe in less space",
-        };
-        let nodes = match new.survive_nodes {
-            0 => String::new(),
-            nodes => format!(",node={nodes}"),
-        };
-        let cost = match [new, volume.policy].map(|policy| format!("{:.2}", bytes_per_byte(policy)))
-        {
-            [new, old] if new == old => "the same space".to_owned(),
-            [new, old] => format!("{new} instead of {old} bytes stored per byte"),
-        };
-        format!(
-            "Volume {name} {gain}, with {cost}: `qsfs {}volume set {name} --policy {} --survive location={}{nodes} \
-             --apply`",
-            if has_retention { "--local-admin " } else { "" },
-            new.geometry,
-            new.survive_locations,
-            name = volume.name,
-        )
-    }
-
-    fn better_policy(&self, old: Policy) -> Option<Policy> {
-        let locations: BTreeSet<_> = self
-            .backends
-            .iter()
-            .map(|backend| &backend.location)
-            .collect();
-        let survive = RequiredSurvival {
-            locations: old.survive_locations.max(1),
-            nodes: old.survive_nodes,
-        };
-        match (old.survive_locations, locations.len()) {
-            (0, 2..) => roomiest_policy(survive, 1, &self.backends),
-            (1.., 3..) => {
-                roomiest_policy(survive, old.geometry.parity(), &self.backends).filter(|new| {
-                    let old_room = room(&self.backends, old);
-                    bytes_per_byte(*new) < bytes_per_byte(old)
-                        && room(&self.backends, *new)
-                            >= old_room.saturating_add(old_room / 100 * WORTHWHILE_PERCENT)
-                })
-            }
-            _ => None,
-        }
     }
 
     /// Removes the findings that ask for more voters, if the owner has chosen two homes.

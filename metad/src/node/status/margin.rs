@@ -1,13 +1,14 @@
 //! What may still fail before a volume can no longer be mounted and read.
 //!
 //! The loss budget of a volume only counts shards. It is lowered here by the metadata nodes, which need a majority, by
-//! backends that share a disk, and by backends that may not keep what was synced. No record is read: placement does not
-//! know disks, so the worst combination of backends is assumed. The result can be too low, but never too high.
+//! backends that share a disk, and by backends that may not keep what was synced. No record is read: for shared disks
+//! that placement ignores, the worst combination of backends is assumed. The result can be too low, but never too high.
 
 #[cfg(test)]
 pub(super) mod tests;
 
 use crate::node::peers::node_info::NodeInfo;
+use crate::placement::SiteMap;
 use crate::state::backends::BackendLoad;
 use qsfs_proto::api::{Backend, BackendFacts, Intent, Member, Verdict};
 use qsfs_proto::status::{Finding, FindingKind, LossBudget, StatusVerdict};
@@ -112,6 +113,15 @@ impl<'a> FailureDomains<'a> {
                 .collect(),
             voter_count: members.iter().filter(|member| member.voter).count(),
         }
+    }
+
+    /// Keeps one backend of each disk that loss budgets count as one already.
+    pub(super) fn without_counted(mut self, sites: &SiteMap) -> Self {
+        for sharing in self.disks.values_mut() {
+            let mut seen = BTreeSet::new();
+            sharing.retain(|backend| seen.insert(sites.disk_of(backend.id)));
+        }
+        self
     }
 
     /// Lowers the loss budget of a volume to what may really fail. Also returns a sentence for each reason.

@@ -107,8 +107,8 @@ pub fn assess(record: &EncodingRecord, policy: &Policy, sites: &SiteMap) -> Asse
             *losses = parity.min(*losses);
         }
     }
-    // Even a policy that names no location and no node must survive the loss of a backend.
-    let is_alone = placement::is_on_last_backend(record);
+    // Even a policy that names no location and no node must survive the loss of a disk.
+    let is_alone = later.is_some_and(|later| later.backends == 0);
     Assessment {
         budget,
         spare,

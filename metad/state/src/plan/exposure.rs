@@ -21,8 +21,8 @@ pub(super) enum NamedLoss {
     Present,
     Location(LocationName),
     Node(AgentId),
-    /// A policy without locations and nodes still survives the loss of a backend.
-    Backend(BackendId),
+    /// A policy without locations and nodes still survives the loss of a disk, which has these backends.
+    Disk(Vec<BackendId>),
 }
 
 impl NamedLoss {
@@ -39,7 +39,11 @@ impl NamedLoss {
                 all.insert(Self::Node(backend.agent));
             }
             if policy.survive_locations == 0 && policy.survive_nodes == 0 {
-                all.insert(Self::Backend(backend.id));
+                let ids = sites.backends().map(|other| other.id);
+                all.insert(Self::Disk(
+                    ids.filter(|id| sites.disk_of(*id) == sites.disk_of(backend.id))
+                        .collect(),
+                ));
             }
         }
         all
@@ -50,7 +54,7 @@ impl NamedLoss {
             Self::Present => !answers(backend),
             Self::Location(location) => backend.location == *location,
             Self::Node(agent) => backend.agent == *agent,
-            Self::Backend(id) => backend.id == *id,
+            Self::Disk(ids) => ids.contains(&backend.id),
         }
     }
 }

@@ -158,8 +158,11 @@ impl Facts {
             if let Some(old) = old.filter(|_| new.path.is_empty()) {
                 new.path.clone_from(&old.path);
             }
-            changed |= old
-                .is_none_or(|old| old.healthy != new.healthy || old.is_resting != new.is_resting);
+            changed |= old.is_none_or(|old| {
+                old.healthy != new.healthy
+                    || old.is_resting != new.is_resting
+                    || old.disks != new.disks
+            });
             if let Some(freed) = self.freed.get_mut(&new.backend) {
                 freed.reported();
             }

@@ -258,7 +258,7 @@ impl Index {
         let mut index = Self {
             settings: state.settings()?,
             absences: state.absences()?,
-            sites: SiteMap::new(state.backends()?),
+            sites: state.sites()?,
             round: Some(Round::default()),
             ..Self::default()
         };
@@ -302,7 +302,7 @@ impl Index {
         }
         if !changes.backends.is_empty() {
             let intact = self.presumed_intact();
-            self.sites = SiteMap::new(state.backends()?);
+            self.sites = state.sites()?;
             self.exposure.failed = state.failed_backends()?;
             self.found_states.clear();
             // Former copies count too, and no backend lists the records of those.

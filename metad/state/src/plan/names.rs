@@ -12,13 +12,14 @@ use crate::placement::{self, SiteMap};
 use crate::state::State;
 use crate::state::kv::{Kv, KvError};
 use crate::state::record_set::RecordSet;
-use qsfs_types::api::{Intent, Verdict, Volume};
+use qsfs_types::api::Volume;
 use qsfs_zstor::codec::Layout;
 use qsfs_zstor::id::{BackendId, Stream, VolumeId};
-use qsfs_zstor::internal::{NamesMargin, names_geometry, names_margin, place_names};
-use qsfs_zstor::placement::{Candidate, Site};
+use qsfs_zstor::internal::{NamesMargin, SizedBackend, names_geometry, names_margin, place_names};
+use qsfs_zstor::placement::{Site, survival};
 use qsfs_zstor::policy::{Geometry, Policy};
 use qsfs_zstor::record::EncodingRecord;
+use std::collections::BTreeSet;
 
 /// Whether a record is a journal or a checkpoint in the geometry that the policy gives to those.
 pub(super) fn has_names_geometry(record: &EncodingRecord, policy: &Policy) -> bool {
@@ -31,10 +32,7 @@ pub fn has_outdated_geometry(record: &EncodingRecord, policy: &Policy) -> bool {
 }
 
 fn in_service(sites: &SiteMap) -> Vec<Site> {
-    let serving = sites
-        .backends()
-        .filter(|backend| backend.intent == Intent::Serve && backend.verdict != Verdict::Lost);
-    serving.map(placement::site).collect()
+    sites.in_service().iter().map(SizedBackend::site).collect()
 }
 
 /// The margin of a record if all its shards are readable. Contents have none.
@@ -42,7 +40,12 @@ pub(super) fn margin_of(record: &EncodingRecord, policy: &Policy, sites: &SiteMa
     if !has_names_geometry(record, policy) {
         return NamesMargin::None;
     }
-    let shards = Vec::from_iter(record.shards.iter().map(|shard| shard.backend));
+    let shards = Vec::from_iter(
+        record
+            .shards
+            .iter()
+            .map(|shard| sites.disk_of(shard.backend)),
+    );
     names_margin(policy, record.geometry, &shards, &in_service(sites))
 }
 
@@ -51,7 +54,7 @@ pub(super) fn margin_of(record: &EncodingRecord, policy: &Policy, sites: &SiteMa
 pub(super) struct NameMargins {
     /// The records that lack the full margin, and have no shard that is absent or needs a rebuild.
     lacking: RecordSet,
-    /// The records with two shards on one backend. Their margin depends on which other backends exist.
+    /// The records with two shards on one disk. Their margin depends on which other disks exist.
     pub(super) crowded: RecordSet,
 }
 
@@ -68,7 +71,13 @@ impl NameMargins {
         if margin_of(record, policy, sites) < NamesMargin::Disk {
             self.lacking.insert(name);
         }
-        if placement::per_backend(record).len() < record.shards.len() {
+        let disks = BTreeSet::from_iter(
+            record
+                .shards
+                .iter()
+                .map(|shard| sites.disk_of(shard.backend)),
+        );
+        if disks.len() < record.shards.len() {
             self.crowded.insert(name);
         }
     }
@@ -94,7 +103,7 @@ pub fn wider_stripe<K: Kv>(
     state: &State<K>,
     volume: &Volume,
     record: &EncodingRecord,
-    mut candidates: Vec<Candidate>,
+    mut candidates: Vec<SizedBackend>,
 ) -> Result<Option<(Geometry, Vec<BackendId>)>, KvError> {
     let policy = &volume.policy;
     let layout = names_geometry(policy)
@@ -111,17 +120,22 @@ pub fn wider_stripe<K: Kv>(
     {
         return Ok(None);
     }
-    let sites = SiteMap::new(state.backends()?);
+    let sites = state.sites()?;
     for candidate in &mut candidates {
-        let capacity_bytes = sites
-            .backend(candidate.backend)
-            .map_or(0, |backend| backend.capacity_bytes);
-        let reserve_bytes = SHORT_BELOW_BYTES.min(capacity_bytes / 100 * SHORT_BELOW_PERCENT);
+        let reserve_bytes =
+            SHORT_BELOW_BYTES.min(candidate.capacity_bytes / 100 * SHORT_BELOW_PERCENT);
         candidate.free_bytes = candidate.free_bytes.saturating_sub(reserve_bytes);
     }
     let placed = place_names(policy, shard_bytes, &candidates, &[]).filter(|placed| {
-        names_margin(policy, geometry, placed, &in_service(&sites))
+        let disks = Vec::from_iter(placed.iter().map(|id| sites.disk_of(*id)));
+        let before = placement::budget(placement::survival(record, &sites, |_| true));
+        let after = placement::budget(survival(
+            geometry,
+            &Vec::from_iter(placed.iter().map(|id| sites.site(*id))),
+        ));
+        names_margin(policy, geometry, &disks, &in_service(&sites))
             > margin_of(record, policy, &sites)
+            && (after.backends >= before.backends || has_outdated_geometry(record, policy))
     });
     Ok(placed.map(|placed| (geometry, placed)))
 }

@@ -7,14 +7,15 @@
 //! ```
 //!
 //! A move is an ordinary rebuild job, for which the agent copies the shard. `fullness` says which moves are allowed,
-//! `pass` searches for them, and `setbacks` remembers the moves that went wrong. Nothing is stored: a new leader
-//! measures the backends again.
+//! `bottlenecks` adds those that make room for more data, `pass` searches for them, and `setbacks` remembers the moves
+//! that went wrong. Nothing is stored: a new leader measures the backends again.
 //!
 //! Invariants:
 //! - no move is ordered unless all backends are up, nothing is being repaired, and repairs are not paused;
 //! - an agent gets one move at a time, and moves do not count against the number of rebuilds that repairs may run;
 //! - records are read only during a pass.
 
+mod bottlenecks;
 mod fullness;
 mod pass;
 mod setbacks;
@@ -26,8 +27,10 @@ use super::facts::{Facts, JOB_DEADLINE_MS, RETRY_MS, RecordName};
 use super::index::Index;
 use super::stopgaps::StopgapReturns;
 use super::{Decision, Limits, Plan};
+use crate::placement::largest_volume;
 use crate::state::State;
 use crate::state::kv::{Kv, KvError};
+use bottlenecks::{BottleneckWatch, SpaceRole};
 use fullness::{BackendSpace, POINT};
 use pass::{NextMove, RebalancePass};
 use qsfs_types::api::{Intent, Verdict};
@@ -118,6 +121,7 @@ pub struct Rebalancer {
     retry_ms: u64,
     failures: Backoff,
     setbacks: MoveSetbacks,
+    bottlenecks: BottleneckWatch,
     stopgaps: StopgapReturns,
     /// The number of records to re-encode at the last step.
     to_reencode: u64,
@@ -140,6 +144,7 @@ impl Default for Rebalancer {
                 Duration::from_millis(max_ms),
             ),
             setbacks: MoveSetbacks::default(),
+            bottlenecks: BottleneckWatch::default(),
             stopgaps: StopgapReturns::default(),
             to_reencode: 0,
             reencoding_until_ms: 0,
@@ -176,6 +181,8 @@ impl Rebalancer {
                 self.hold.get_or_insert(RebalanceHold::Repairs);
             }
             let mut spaces = measure(state, index, facts, deleting)?;
+            self.bottlenecks.observe(largest_volume(state)?, index);
+            self.bottlenecks.assign_roles(index, &mut spaces);
             self.advance_phase(&spaces, delay_ms(index), now_ms);
             self.order_moves(state, index, &mut spaces, now_ms, &mut plan)?;
             let fullness = || spaces.iter().map(BackendSpace::fullness);
@@ -377,6 +384,7 @@ impl Rebalancer {
         let moves_max = MOVES_MAX.min(index.settings().rebuilds_max as usize);
         let mut work_left = STEP_WORK;
         while self.hold.is_none() && self.moves.len() < moves_max {
+            self.bottlenecks.assign_roles(index, spaces);
             match pass.next_move(state, index, spaces, &self.setbacks, &mut work_left)? {
                 NextMove::Found(agent, job) => {
                     let name = (job.record.volume, job.record.datafile);
@@ -454,6 +462,7 @@ fn measure<K: Kv>(
         spaces.push(BackendSpace {
             backend: backend.id,
             agent: backend.agent,
+            role: SpaceRole::default(),
             capacity_bytes: backend.capacity_bytes,
             usable_bytes: reported.used_bytes.saturating_add(reported.free_bytes),
             shard_bytes,

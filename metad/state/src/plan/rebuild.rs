@@ -24,7 +24,8 @@ use crate::state::kv::{Kv, KvError};
 use crate::state::tombstones::Tombstone;
 use qsfs_types::api::{Intent, Mutation, RebuildJob, Verdict};
 use qsfs_zstor::id::BackendId;
-use qsfs_zstor::placement::{Candidate, Moves, Survival, Unplaceable, moves};
+use qsfs_zstor::internal::{SizedBackend, repair};
+use qsfs_zstor::placement::{Moves, Survival, Unplaceable};
 use qsfs_zstor::policy::Policy;
 use qsfs_zstor::record::{EncodingRecord, ShardState};
 use std::collections::{BTreeMap, BTreeSet};
@@ -322,8 +323,8 @@ fn choose_job(
         .map(|((shard, s), h)| (!h.needs_rebuild() || in_place(shard)).then_some(s.backend))
         .collect();
     let shard_bytes = placement::stored_shard_bytes(record);
-    let choose = |candidates: &[Candidate]| {
-        let moves = moves(policy, record.geometry, shard_bytes, &stays, candidates);
+    let choose = |candidates: &[SizedBackend]| {
+        let moves = repair(policy, record.geometry, shard_bytes, &stays, candidates);
         let chosen = choose_backend_for_rebuilt_shard(health, &stays, &moves, safe_moves);
         (chosen, moves.is_ok_and(|moves| moves.full_policy))
     };
@@ -565,7 +566,7 @@ impl Targets<'_> {
 
     /// Lists the backends that may keep or get shards. A backend that may only keep its shards is listed without free
     /// space.
-    fn candidates(&self, stays: &[Option<BackendId>]) -> Vec<Candidate> {
+    fn candidates(&self, stays: &[Option<BackendId>]) -> Vec<SizedBackend> {
         let keeps = |backend: BackendId| stays.contains(&Some(backend));
         self.index
             .backends()
@@ -577,7 +578,7 @@ impl Targets<'_> {
                 } else {
                     0
                 };
-                placement::candidate(backend, free_bytes)
+                self.index.sites().sized(backend, free_bytes)
             })
             .collect()
     }

@@ -199,7 +199,7 @@ fn search<K: Kv>(
                     ..left
                 }),
                 NamedLoss::Present => found.summary.readable = Some(left),
-                NamedLoss::Node(_) | NamedLoss::Backend(_) => {}
+                NamedLoss::Node(_) | NamedLoss::Disk(_) => {}
             }
         }
         if found.summary.time_ms.is_none()
@@ -261,6 +261,7 @@ pub fn safe_state_updates<K: Kv>(
     if failed != index.exposure.failed {
         commands.push(Command::SetFailedBackends(failed));
     }
+    commands.extend(super::shared_disks::update(index.sites(), facts));
     let is_complete = index.is_complete();
     index
         .copies_deleted_on

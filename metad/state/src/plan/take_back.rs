@@ -13,17 +13,17 @@ use crate::state::kv::{Kv, KvError};
 use crate::state::tombstones::Place;
 use qsfs_types::api::{Backend, Intent, RebuildJob};
 use qsfs_zstor::id::BackendId;
-use qsfs_zstor::placement::{Candidate, moves};
+use qsfs_zstor::internal::{SizedBackend, repair};
 use qsfs_zstor::policy::Policy;
 use qsfs_zstor::record::EncodingRecord;
 
 /// Returns those of the `former` copies that save a repair one of its moves. `stays` and `candidates` are as for
-/// [`moves`].
+/// [`repair`].
 pub(super) fn for_repair(
     (policy, record): (&Policy, &EncodingRecord),
     former: &[(BackendId, u32)],
     stays: &[Option<BackendId>],
-    candidates: &[Candidate],
+    candidates: &[SizedBackend],
 ) -> Vec<(BackendId, u32)> {
     if former.is_empty() {
         return Vec::new();
@@ -39,7 +39,7 @@ pub(super) fn for_repair(
             let unused = former.iter().filter(is_unused).count() as u64;
             candidate.free_bytes = candidate.free_bytes.saturating_add(unused * shard_bytes);
         }
-        match moves(policy, record.geometry, shard_bytes, stays, &candidates) {
+        match repair(policy, record.geometry, shard_bytes, stays, &candidates) {
             Ok(moves) => (false, !moves.full_policy, moves.moves.len()),
             Err(_) => (
                 true,

@@ -3,6 +3,7 @@
 
 mod absences;
 mod early_deletions;
+mod layouts;
 mod names;
 mod needed_copies;
 mod offers;
@@ -67,6 +68,10 @@ impl World {
                 cluster.register_backend(agent, namespace);
             }
         }
+        Self::of(cluster)
+    }
+
+    fn of(mut cluster: MemoryCluster) -> Self {
         let epoch = cluster.acquire(1, false).unwrap();
         let index = Index::build(&cluster.state()).unwrap();
         let deleting = deleting_bytes(&cluster);

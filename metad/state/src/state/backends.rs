@@ -4,10 +4,11 @@ use super::command::Reply;
 use super::kv::{Kv, KvError, RowKey};
 use super::row::{Key, Table};
 use super::{ApplyCommandError, State, tombstones};
+use crate::placement::SiteMap;
 use qsfs_types::api::{Agent, Applied, Backend, BackendAddress, Intent, MetadError, Verdict};
 use qsfs_zstor::id::{AgentId, BackendId, LocationName, NodeName};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// What records store on a backend. Updated by commit, swap and release, so that it never has to be counted.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -183,6 +184,24 @@ pub(super) fn set_failed<K: Kv>(
     Ok(())
 }
 
+fn shared_disks_key() -> RowKey {
+    super::settings::single("shared-disks")
+}
+
+pub(super) fn set_shared_disks<K: Kv>(
+    state: &mut State<K>,
+    disks: &BTreeMap<BackendId, BackendId>,
+) -> Result<Reply, ApplyCommandError> {
+    let before = state.shared_disks()?.unwrap_or_default();
+    let changed = before
+        .keys()
+        .chain(disks.keys())
+        .filter(|id| before.get(id) != disks.get(id));
+    state.changed_keys().backends.extend(changed);
+    state.put_row(shared_disks_key(), disks);
+    Ok(Reply::Applied(Applied::Done))
+}
+
 pub(super) fn set_verdicts<K: Kv>(
     state: &mut State<K>,
     verdicts: &[(BackendId, Verdict)],
@@ -214,6 +233,18 @@ impl<K: Kv> State<K> {
     /// The backends that were reported as failed or were given up, and have not worked since.
     pub(crate) fn failed_backends(&self) -> Result<BTreeSet<BackendId>, KvError> {
         Ok(self.row(&failed_key())?.unwrap_or_default())
+    }
+
+    /// What `Command::SetSharedDisks` has stored last.
+    #[doc(hidden)]
+    pub fn shared_disks(&self) -> Result<Option<BTreeMap<BackendId, BackendId>>, KvError> {
+        self.row(&shared_disks_key())
+    }
+
+    /// All backends, with the knowledge of which share a disk.
+    #[doc(hidden)]
+    pub fn sites(&self) -> Result<SiteMap, KvError> {
+        Ok(SiteMap::new(self.backends()?).with_disks(self.shared_disks()?.unwrap_or_default()))
     }
 
     /// All agents, by id.

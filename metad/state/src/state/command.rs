@@ -12,7 +12,7 @@ use qsfs_types::api::{
 use qsfs_zstor::id::{BackendId, ClusterId, Epoch, LocationName, MetadId, NodeName, VolumeId};
 use qsfs_zstor::record::EncodingRecord;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 #[doc(hidden)]
 pub use crate::compat::command::*;
@@ -143,6 +143,10 @@ pub enum Command {
     /// Lets the token with this hash admit only the one node of a second home, which has no vote.
     #[doc(hidden)]
     LimitTokenToCopy([u8; 32]),
+    /// Stores which backends share a disk: for each, the lowest id on that disk. From the first such entry on, a policy
+    /// may need several shards on a disk.
+    #[doc(hidden)]
+    SetSharedDisks(BTreeMap<BackendId, BackendId>),
 }
 
 impl Command {
@@ -164,6 +168,7 @@ impl Command {
             Self::Mutation(Mutation::ReportMirror { .. }) => 14,
             Self::UpdatePushLog { .. }
             | Self::SetFailedBackends(_)
+            | Self::SetSharedDisks(_)
             | Self::ConfirmRollback(..)
             | Self::MergeChoices(_)
             | Self::LimitTokenToCopy(_)

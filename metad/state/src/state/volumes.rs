@@ -61,6 +61,16 @@ fn check(settings: &VolumeSettings) -> Result<(), MetadError> {
     Ok(())
 }
 
+/// Older versions demand a backend for each shard. All nodes must apply an entry in the same way, so that rule holds
+/// until the log has an entry that those versions cannot read.
+fn check_policy<K: Kv>(state: &State<K>, policy: &Policy) -> Result<(), ApplyCommandError> {
+    match state.shared_disks()? {
+        None => placement::check_policy(policy, &state.backends()?),
+        Some(_) => qsfs_zstor::internal::check_placeable(policy, &state.sites()?.in_service()),
+    }
+    .map_err(|unmet| MetadError::PolicyUnmet(unmet.to_string()).into())
+}
+
 pub(super) fn create<K: Kv>(
     state: &mut State<K>,
     mutation: &Mutation,
@@ -93,8 +103,7 @@ pub(super) fn create<K: Kv>(
     if state.volume_id(name)?.is_some() {
         return Err(MetadError::Exists(format!("volume {name}")).into());
     }
-    placement::check_policy(policy, &state.backends()?)
-        .map_err(|unmet| MetadError::PolicyUnmet(unmet.to_string()))?;
+    check_policy(state, policy)?;
     let volume = Volume {
         id: *id,
         name: name.clone(),
@@ -143,8 +152,7 @@ pub(super) fn set_policy<K: Kv>(
     policy: Policy,
 ) -> Result<Applied, ApplyCommandError> {
     let volume = state.existing_volume(id)?;
-    placement::check_policy(&policy, &state.backends()?)
-        .map_err(|unmet| MetadError::PolicyUnmet(unmet.to_string()))?;
+    check_policy(state, &policy)?;
     state.put_volume(&Volume { policy, ..volume });
     Ok(Applied::Done)
 }

@@ -122,7 +122,7 @@ pub struct BackendFacts {
     #[serde(default)]
     pub is_starting: bool,
     /// The disks below a hosted backend. Backends with the same entry fail together, also those of different agents.
-    /// Older agents report none, and metad does not pass them on.
+    /// Older agents report none. metad passes on only the id of another backend that stands for the same disk.
     #[serde(default)]
     pub disks: Vec<String>,
     /// The type of the backend's filesystem if it may not keep what was synced, such as `fuse.rclone`; otherwise empty.

@@ -57,7 +57,7 @@ fn a_cluster_grows_from_one_home_to_three() {
     let token = fra.set_up_server(&format!(
         "join {token} --location fra --disk @/a=1GiB --disk @/b=1GiB"
     ));
-    follow_advice(&fra, "can be as safe in less space");
+    follow_advice(&fra, "can hold 4.0 GiB instead of 3.0 GiB");
     let status = ams
         .qsfs
         .wait_status("three voters", |status| status.quorum.healthy == 3);

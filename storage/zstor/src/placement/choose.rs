@@ -1,11 +1,16 @@
 //! Chooses backends for new stripes and for missing shards.
 
+use super::disks::{self, SizedBackend};
 use super::tree::{Rules, Tree, plural};
 use super::{Candidate, Placement, UnmetPolicy, Unplaceable};
 use crate::id::BackendId;
 use crate::policy::{Geometry, Policy};
 
-/// Chooses backends for the `k + m` shards of a stripe.
+/// What a stripe lacks that was placed as if no backends shared a disk.
+pub(super) const SHARES_A_DISK: &str = "the stripe does not survive the loss of a disk that several backends share, \
+     because the other disks are too few, full or down";
+
+/// Chooses backends for the `k + m` shards of a stripe, and takes the candidates for separate disks of one size.
 ///
 /// `shard_bytes` is the space that one shard takes on a backend (`Layout::stored_shard_bytes`). `keep` is empty for a
 /// new stripe. Otherwise it has one entry per shard: `Some` for a shard that stays where it is, `None` for one to be
@@ -17,31 +22,53 @@ pub fn choose(
     candidates: &[Candidate],
     keep: &[Option<BackendId>],
 ) -> Result<Placement, Unplaceable> {
+    place(
+        policy,
+        geometry,
+        shard_bytes,
+        &disks::of_equal_size(candidates),
+        keep,
+    )
+}
+
+/// Like [`choose`], but gives each disk its share, so that disks of any sizes are filled.
+pub fn place(
+    policy: &Policy,
+    geometry: Geometry,
+    shard_bytes: u64,
+    candidates: &[SizedBackend],
+    keep: &[Option<BackendId>],
+) -> Result<Placement, Unplaceable> {
     let keep = keep_or_none(geometry, keep)?;
-    let mut tree = tree_with(geometry, shard_bytes, candidates, &keep);
-    for backend in keep.iter().flatten() {
-        let index = tree
-            .find(*backend)
-            .ok_or_else(|| not_a_candidate(*backend))?;
-        tree.keep(index);
-    }
+    place_on_disks(policy, geometry, shard_bytes, candidates, &keep).or_else(|unplaceable| {
+        let separate = disks::separate(candidates).ok_or(unplaceable)?;
+        Ok(Placement {
+            full_policy: false,
+            missing: SHARES_A_DISK.to_owned(),
+            ..place_on_disks(policy, geometry, shard_bytes, &separate, &keep)?
+        })
+    })
+}
+
+fn place_on_disks(
+    policy: &Policy,
+    geometry: Geometry,
+    shard_bytes: u64,
+    candidates: &[SizedBackend],
+    keep: &[Option<BackendId>],
+) -> Result<Placement, Unplaceable> {
+    let (mut tree, places) = tree_with(geometry, shard_bytes, candidates, keep)?;
+    places.iter().flatten().for_each(|index| tree.keep(*index));
     let left = keep.iter().filter(|backend| backend.is_none()).count();
-    let rules = tree
+    let mut rules = tree
         .adopt_rules(policy, geometry, left)
-        .ok_or_else(|| unplaceable(geometry, shard_bytes, candidates, &tree, &keep))?;
-    let thresholds = tree.thresholds(&rules);
-    let mut backends = Vec::with_capacity(keep.len());
-    let mut unplaced = left;
-    for kept in &keep {
-        backends.push(match kept {
-            Some(backend) => *backend,
-            None => {
-                let index = tree.add_best(rules.per_backend, &thresholds, unplaced);
-                unplaced -= 1;
-                tree.backends[index].id
-            }
-        });
-    }
+        .ok_or_else(|| unplaceable(geometry, shard_bytes, candidates, &tree, keep))?;
+    tree.follow_shares(policy, geometry, candidates, &mut rules);
+    let mut new = disks::split(&tree.add_shards(&rules, left), candidates, shard_bytes).into_iter();
+    let backends = keep
+        .iter()
+        .filter_map(|kept| kept.or_else(|| new.next()))
+        .collect();
     let missing = missing(
         policy,
         geometry,
@@ -58,7 +85,7 @@ pub fn choose(
 /// The policy that survives the most losses with this geometry on these backends, with one backend per shard: first as
 /// many locations as possible, then as many nodes. This is the default of a new volume.
 pub fn safest_policy(geometry: Geometry, candidates: &[Candidate]) -> Result<Policy, UnmetPolicy> {
-    let tree = tree_with(geometry, 0, candidates, &[]);
+    let tree = Tree::new(geometry, 0, &disks::of_equal_size(candidates), |_| 0);
     let possible = |locations: usize, nodes: usize| {
         let rules = Rules {
             locations,
@@ -114,19 +141,31 @@ pub(super) fn keep_or_none(
     }
 }
 
-/// A tree without shards, in which the backends have space for the shards in `keep`.
+/// A tree without shards, in which the disks have space for the shards in `keep`, and the index of each shard's disk.
 pub(super) fn tree_with(
     geometry: Geometry,
     shard_bytes: u64,
-    candidates: &[Candidate],
+    candidates: &[SizedBackend],
     keep: &[Option<BackendId>],
-) -> Tree {
-    Tree::new(geometry, shard_bytes, candidates, |id| {
-        keep.iter().filter(|kept| **kept == Some(id)).count()
-    })
+) -> Result<(Tree, Vec<Option<usize>>), Unplaceable> {
+    let disk_of = |id| {
+        let candidate = candidates.iter().find(|one| one.backend == id);
+        candidate
+            .map(|one| one.disk)
+            .ok_or_else(|| not_a_candidate(id))
+    };
+    let disks: Vec<_> = keep
+        .iter()
+        .map(|kept| kept.map(disk_of).transpose())
+        .collect::<Result<_, _>>()?;
+    let tree = Tree::new(geometry, shard_bytes, candidates, |id| {
+        disks.iter().filter(|kept| **kept == Some(id)).count()
+    });
+    let places = disks.iter().map(|disk| tree.find((*disk)?)).collect();
+    Ok((tree, places))
 }
 
-pub(super) fn not_a_candidate(backend: BackendId) -> Unplaceable {
+fn not_a_candidate(backend: BackendId) -> Unplaceable {
     Unplaceable {
         missing: format!("a shard stays on backend {backend}, which is not among the candidates"),
     }
@@ -135,7 +174,7 @@ pub(super) fn not_a_candidate(backend: BackendId) -> Unplaceable {
 pub(super) fn unplaceable(
     geometry: Geometry,
     shard_bytes: u64,
-    candidates: &[Candidate],
+    candidates: &[SizedBackend],
     tree: &Tree,
     keep: &[Option<BackendId>],
 ) -> Unplaceable {
@@ -145,12 +184,16 @@ pub(super) fn unplaceable(
     } else {
         format!(" ({kept} of them stay where they are)")
     };
+    let size = match shard_bytes {
+        0 => " each".to_owned(),
+        bytes => format!(" of {bytes} bytes each"),
+    };
     let least = geometry.total().div_ceil(geometry.parity());
     Unplaceable {
         missing: format!(
             "the {} shards of a {geometry} stripe{kept} cannot be placed so that any one backend may be lost: \
              at least {} with room for up to \
-             {} of {shard_bytes} bytes each are needed; {}",
+             {}{size} are needed; {}",
             geometry.total(),
             plural(least, "backend"),
             plural(geometry.parity(), "shard"),

@@ -1,7 +1,10 @@
 //! Finds the geometry of a new volume from the losses it must survive. Unlike placement, this never relaxes a
 //! requirement.
 
-use super::{Candidate, choose, safest_policy};
+use super::choose::{asked, missing, place};
+use super::disks::{self, SizedBackend};
+use super::tree::{Rules, Tree};
+use super::{Candidate, safest_policy};
 use crate::policy::{Geometry, Policy};
 
 /// Maximum number of shards that [`smallest_policy`] chooses. More shards save little space, and each costs a request.
@@ -14,6 +17,18 @@ pub struct RequiredSurvival {
     pub locations: u32,
     /// Number of nodes, whichever they are.
     pub nodes: u32,
+}
+
+impl RequiredSurvival {
+    /// The policy with this geometry that survives these losses.
+    #[doc(hidden)]
+    pub const fn with(self, geometry: Geometry) -> Policy {
+        Policy {
+            geometry,
+            survive_locations: self.locations,
+            survive_nodes: self.nodes,
+        }
+    }
 }
 
 /// Why the backends cannot meet the policy of a new volume.
@@ -50,13 +65,31 @@ pub fn exact_policy(
     candidates: &[Candidate],
 ) -> Result<Policy, UnmetPolicy> {
     safest_policy(geometry, candidates)?;
-    let policy = Policy {
-        geometry,
-        survive_locations: survive.locations,
-        survive_nodes: survive.nodes,
-    };
-    match choose(&policy, geometry, 0, candidates, &[]) {
-        Ok(placement) if placement.full_policy => Ok(policy),
+    let policy = survive.with(geometry);
+    let sized = disks::of_equal_size(candidates);
+    let tree = Tree::new(geometry, 0, &sized, |_| 0);
+    let (locations, nodes) = asked(&policy);
+    let up_to = |count: usize| (0..=count.min(geometry.parity())).rev();
+    let rules = up_to(nodes)
+        .flat_map(|nodes| {
+            up_to(locations).map(move |locations| Rules {
+                locations,
+                nodes,
+                per_backend: 1,
+            })
+        })
+        .find(|rules| tree.completable(1, &tree.thresholds(rules), geometry.total()))
+        .expect("there is a backend for each shard");
+    match missing(&policy, geometry, &rules, &tree.describe(&sized, 0)) {
+        missing if missing.is_empty() => Ok(policy),
+        missing => Err(UnmetPolicy::Survival(missing)),
+    }
+}
+
+/// Checks that the disks can meet a policy if each may take several shards of a stripe. Free space does not count.
+pub fn check_placeable(policy: &Policy, backends: &[SizedBackend]) -> Result<(), UnmetPolicy> {
+    match place(policy, policy.geometry, 0, backends, &[]) {
+        Ok(placement) if placement.full_policy => Ok(()),
         Ok(placement) => Err(UnmetPolicy::Survival(placement.missing)),
         Err(unplaceable) => Err(UnmetPolicy::Survival(unplaceable.missing)),
     }
@@ -116,6 +149,7 @@ mod tests {
     #![expect(clippy::unwrap_used, reason = "tests")]
     use super::*;
     use crate::id::BackendId;
+    use crate::placement::choose;
 
     /// `layout[l][n]` backends on node `n` of location `l`.
     fn candidates(layout: &[&[u32]]) -> Vec<Candidate> {

@@ -1,6 +1,7 @@
 //! Chooses the shards to move so that a stripe returns to its policy.
 
-use super::choose::{keep_or_none, missing, not_a_candidate, tree_with, unplaceable};
+use super::choose::{SHARES_A_DISK, keep_or_none, missing, tree_with, unplaceable};
+use super::disks::{self, SizedBackend};
 use super::tree::{Rules, Thresholds, Tree};
 use super::{Candidate, Unplaceable};
 use crate::id::BackendId;
@@ -29,22 +30,53 @@ pub fn moves(
     current: &[Option<BackendId>],
     candidates: &[Candidate],
 ) -> Result<Moves, Unplaceable> {
+    repair(
+        policy,
+        geometry,
+        shard_bytes,
+        current,
+        &disks::of_equal_size(candidates),
+    )
+}
+
+/// Like [`moves`], but gives each disk its share.
+pub fn repair(
+    policy: &Policy,
+    geometry: Geometry,
+    shard_bytes: u64,
+    current: &[Option<BackendId>],
+    candidates: &[SizedBackend],
+) -> Result<Moves, Unplaceable> {
     let current = keep_or_none(geometry, current)?;
-    let mut tree = tree_with(geometry, shard_bytes, candidates, &current);
-    let places: Vec<Option<usize>> = current
-        .iter()
-        .map(|backend| {
-            backend
-                .map(|id| tree.find(id).ok_or_else(|| not_a_candidate(id)))
-                .transpose()
+    repair_on_disks(policy, geometry, shard_bytes, &current, candidates).or_else(|unplaceable| {
+        let separate = disks::separate(candidates).ok_or(unplaceable)?;
+        Ok(Moves {
+            full_policy: false,
+            missing: SHARES_A_DISK.to_owned(),
+            ..repair_on_disks(policy, geometry, shard_bytes, &current, &separate)?
         })
-        .collect::<Result<_, _>>()?;
-    let rules = tree
+    })
+}
+
+fn repair_on_disks(
+    policy: &Policy,
+    geometry: Geometry,
+    shard_bytes: u64,
+    current: &[Option<BackendId>],
+    candidates: &[SizedBackend],
+) -> Result<Moves, Unplaceable> {
+    let (mut tree, places) = tree_with(geometry, shard_bytes, candidates, current)?;
+    let mut rules = tree
         .adopt_rules(policy, geometry, geometry.total())
-        .ok_or_else(|| unplaceable(geometry, shard_bytes, candidates, &tree, &current))?;
+        .ok_or_else(|| unplaceable(geometry, shard_bytes, candidates, &tree, current))?;
+    tree.follow_shares(policy, geometry, candidates, &mut rules);
     let kept = most_kept(&tree, &rules, &places);
+    let (shards, targets) = place_rest(tree.clone(), &rules, &places, &kept);
     Ok(Moves {
-        moves: place_rest(tree.clone(), &rules, &places, &kept),
+        moves: shards
+            .into_iter()
+            .zip(disks::split(&targets, candidates, shard_bytes))
+            .collect(),
         full_policy: missing(policy, geometry, &rules, "").is_empty(),
         missing: missing(
             policy,
@@ -107,37 +139,29 @@ fn kept_under(
     Some(kept)
 }
 
-/// Chooses new backends for all shards that do not stay.
+/// Returns the shards that do not stay, and their new disks.
 fn place_rest(
     mut tree: Tree,
     rules: &Rules,
     places: &[Option<usize>],
     kept: &[bool],
-) -> Vec<(u32, BackendId)> {
+) -> (Vec<u32>, Vec<BackendId>) {
     for (place, _) in places.iter().zip(kept).filter(|(_, stays)| **stays) {
         tree.keep(place.expect("only shards that are somewhere stay"));
     }
-    let thresholds = tree.thresholds(rules);
     let mut moving: Vec<usize> = (0..places.len()).filter(|shard| !kept[*shard]).collect();
-    let targets: Vec<usize> = (0..moving.len())
-        .map(|placed| tree.add_best(rules.per_backend, &thresholds, moving.len() - placed))
-        .collect();
+    let targets = tree.add_shards(rules, moving.len());
     let mut moves = Vec::new();
     for target in targets {
         // A shard whose current backend is among the targets does not need to move.
         match moving
             .iter()
-            .position(|shard| places[*shard] == Some(target))
+            .position(|shard| places[*shard] == tree.find(target))
         {
             Some(at) => drop(moving.remove(at)),
             None => moves.push(target),
         }
     }
-    let named = |(shard, target): (usize, usize)| {
-        (
-            u32::try_from(shard).expect("below SHARDS_MAX"),
-            tree.backends[target].id,
-        )
-    };
-    moving.into_iter().zip(moves).map(named).collect()
+    let narrow = |shard| u32::try_from(shard).expect("below SHARDS_MAX");
+    (moving.into_iter().map(narrow).collect(), moves)
 }

@@ -3,9 +3,10 @@
 //! Their stripes have a [`names_geometry`], and are placed as if they needed one shard more than they do. A loss that
 //! the policy allows then leaves a spare shard. [`names_margin`] tells which further fault a placement survives.
 
-use super::choose::asked;
+use super::choose::{asked, place};
+use super::disks::SizedBackend;
 use super::tree::{Rules, Tree};
-use super::{Candidate, Site, choose, survival};
+use super::{Site, survival};
 use crate::id::BackendId;
 use crate::policy::{Geometry, Policy};
 use std::collections::BTreeSet;
@@ -15,7 +16,8 @@ use std::collections::BTreeSet;
 pub enum NamesMargin {
     /// A bad sector may then cost the stripe.
     None,
-    /// It survives a bad sector, but its last shards may share a disk although there are other disks.
+    /// It survives a bad sector, but its last shards may share a disk although there are other disks. Of disks that
+    /// hold several shards, only one may be lost before that.
     Sector,
     /// It also survives a dead disk that is not the last one.
     Disk,
@@ -30,7 +32,7 @@ pub fn names_geometry(policy: &Policy) -> Option<Geometry> {
     }
 }
 
-/// Returns the margin of a stripe with its shards on these backends. `cluster` has all backends that are in service.
+/// Returns the margin of a stripe with its shards on these disks. `cluster` has all disks that are in service.
 pub fn names_margin(
     policy: &Policy,
     geometry: Geometry,
@@ -51,10 +53,15 @@ pub fn names_margin(
     };
     let (data, parity) = geometry.into();
     let all = Vec::from_iter(shards.iter().map(site));
-    if !Geometry::new(data + 1, parity - 1)
-        .is_ok_and(|stricter| survives(stricter, &all, [usize::MAX; 3]))
-    {
-        return NamesMargin::None;
+    let has_spare_after = |disks: usize| {
+        let domains = [usize::MAX, usize::MAX, disks + 1];
+        Geometry::new(data + 1, parity - 1).is_ok_and(|stricter| survives(stricter, &all, domains))
+    };
+    if !has_spare_after(policy.geometry.parity()) {
+        return match has_spare_after(1) {
+            true => NamesMargin::Sector,
+            false => NamesMargin::None,
+        };
     }
     // The spare shard already covers a disk that has only one shard.
     let is_shared = |id: &&BackendId| shards.iter().filter(|other| other == id).count() > 1;
@@ -66,7 +73,11 @@ pub fn names_margin(
         survives(
             geometry,
             &left,
-            [locations.len(), nodes.len(), others().count()],
+            [
+                locations.len(),
+                nodes.len(),
+                BTreeSet::from_iter(others()).len(),
+            ],
         )
     };
     match shards.iter().filter(is_shared).all(may_die) {
@@ -80,16 +91,18 @@ pub fn names_margin(
 pub fn place_names(
     policy: &Policy,
     shard_bytes: u64,
-    candidates: &[Candidate],
+    candidates: &[SizedBackend],
     first: &[BackendId],
 ) -> Option<Vec<BackendId>> {
     let geometry = names_geometry(policy)?;
     let keep = Vec::from_iter((0..geometry.total()).map(|shard| first.get(shard).copied()));
-    let backends = choose(policy, geometry, shard_bytes, candidates, &keep)
+    let backends = place(policy, geometry, shard_bytes, candidates, &keep)
         .ok()?
         .backends;
-    let cluster = Vec::from_iter(candidates.iter().map(Candidate::site));
-    (names_margin(policy, geometry, &backends, &cluster) > NamesMargin::None).then_some(backends)
+    let cluster = Vec::from_iter(candidates.iter().map(SizedBackend::site));
+    let disk_of = |id: &BackendId| Some(candidates.iter().find(|one| one.backend == *id)?.disk);
+    let disks = Vec::from_iter(backends.iter().filter_map(disk_of));
+    (names_margin(policy, geometry, &disks, &cluster) > NamesMargin::None).then_some(backends)
 }
 
 impl Tree {
@@ -104,7 +117,7 @@ impl Tree {
         let (locations, nodes) = asked(policy);
         if names_geometry(policy) == Some(geometry) && locations.max(nodes) < self.parity {
             self.parity -= 1;
-            for per_backend in 1..=geometry.total() / policy.geometry.total() {
+            for per_backend in 1..=self.parity {
                 let rules = Rules {
                     locations,
                     nodes,
@@ -124,7 +137,8 @@ impl Tree {
 mod tests {
     #![expect(clippy::unwrap_used, reason = "tests")]
     use super::*;
-    use crate::placement::{moves, safest_policy};
+    use crate::placement::disks::of_equal_size;
+    use crate::placement::{Candidate, choose, moves, safest_policy};
     use proptest::prelude::*;
 
     /// Each disk is given by its location, its node and its free bytes.
@@ -151,11 +165,15 @@ mod tests {
             let are_whole_locations = others().all(|disk| !locations.contains(&disk.location));
             let are_whole_nodes =
                 others().all(|disk| !nodes.contains(&(&disk.location, &disk.node)));
-            let is_allowed = disks().count() <= policy.geometry.parity()
+            let is_promised = disks().count() <= 1
                 || (are_whole_locations && locations.len() <= policy.survive_locations as usize)
                 || (are_whole_nodes && nodes.len() <= policy.survive_nodes as usize);
-            if is_allowed && left(lost) <= needed {
+            if is_promised && left(lost) <= needed {
                 return NamesMargin::None;
+            }
+            let is_allowed = is_promised || disks().count() <= policy.geometry.parity();
+            if is_allowed && left(lost) <= needed {
+                margin = NamesMargin::Sector;
             }
             let has_fatal_disk = (0..all.len()).any(|dead| left(lost | 1 << dead) < needed);
             if is_allowed && disks().count() + 1 < all.len() && has_fatal_disk {
@@ -183,7 +201,7 @@ mod tests {
             let cluster = Vec::from_iter(all.iter().map(Candidate::site));
             let of_contents = choose(&policy, policy.geometry, 1, &all, &[]).unwrap().backends;
             for first in [&[][..], &of_contents] {
-                let shards = place_names(&policy, 1, &all, first).unwrap();
+                let shards = place_names(&policy, 1, &of_equal_size(&all), first).unwrap();
                 prop_assert_eq!(margin_by_trial(&policy, &shards, &all), NamesMargin::Disk, "{:?}", shards);
                 prop_assert_eq!(names_margin(&policy, geometry, &shards, &cluster), NamesMargin::Disk);
             }
@@ -207,6 +225,6 @@ mod tests {
     fn a_disk_with_room_for_one_copy_gives_no_margin() {
         let all = candidates(&[(0, 0, 1), (0, 0, 9)]);
         let policy = safest_policy("1+1".parse().unwrap(), &all).unwrap();
-        assert_eq!(place_names(&policy, 1, &all, &[]), None);
+        assert_eq!(place_names(&policy, 1, &of_equal_size(&all), &[]), None);
     }
 }

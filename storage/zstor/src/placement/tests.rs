@@ -103,9 +103,9 @@ fn brute_survival(geometry: Geometry, sites: &[Option<Site>]) -> Option<Survival
     })
 }
 
-/// How good a placement is: fewest shards on one backend, then nodes, then locations, no better than asked. Higher is
-/// better.
-type Rank = (std::cmp::Reverse<usize>, u32, u32);
+/// How good a placement is: locations, then nodes, both no better than asked, then fewest shards on one backend. Higher
+/// is better.
+type Rank = (u32, u32, std::cmp::Reverse<usize>);
 
 fn rank(
     policy: &Policy,
@@ -120,9 +120,9 @@ fn rank(
     let survival = survival(geometry, &sites(candidates, &backends)).unwrap();
     (survival.backends >= 1).then(|| {
         (
-            std::cmp::Reverse(*counts.iter().max().unwrap()),
-            survival.nodes.min(policy.survive_nodes),
             survival.locations.min(policy.survive_locations),
+            survival.nodes.min(policy.survive_nodes),
+            std::cmp::Reverse(*counts.iter().max().unwrap()),
         )
     })
 }
@@ -399,8 +399,7 @@ proptest! {
             Err(_) => prop_assert!(candidates.len() < geometry.total()),
             Ok(best) => {
                 let full = |locations, nodes| {
-                    let policy = policy(geometry, locations, nodes);
-                    choose(&policy, geometry, 0, &candidates, &[]).unwrap().full_policy
+                    exact_policy(geometry, RequiredSurvival { locations, nodes }, &candidates).is_ok()
                 };
                 prop_assert!(full(best.survive_locations, best.survive_nodes));
                 prop_assert!(!full(best.survive_locations + 1, 0));

@@ -5,11 +5,20 @@
 //! threshold `t` for which all shards above `t` per domain fit into the budget `m - L * t`. With fixed thresholds for
 //! locations and nodes, the next shard in a domain costs nothing up to the threshold and one unit of the budget above
 //! it. Taking the cheapest shards first is therefore optimal, and four sums tell whether a placement can be completed.
+//!
+//! Backends on one disk count as one backend here, which has the id of that disk.
 
-use super::Candidate;
+use super::capacity::DiskShares;
+use super::disks::{self, SizedBackend};
+use super::fill::{Fill, rounded};
 use crate::id::{BackendId, LocationName, NodeName};
-use crate::policy::Geometry;
+use crate::policy::{Geometry, Policy};
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
+
+/// A disk that is fuller than another by this many millionths is passed over. Rebalancing would otherwise move its
+/// shards later, perhaps between locations.
+const FULLER_BY: u128 = 40_000;
 
 /// Requirements on a placement.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -25,16 +34,57 @@ pub(super) struct Rules {
 /// A threshold `t` for locations and one for nodes, with the resulting budgets.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Thresholds {
-    location_free: usize,
-    location_budget: usize,
-    node_free: usize,
-    node_budget: usize,
+    pub(super) location_free: usize,
+    pub(super) location_budget: usize,
+    pub(super) node_free: usize,
+    pub(super) node_budget: usize,
+}
+
+impl Thresholds {
+    /// All thresholds under which a stripe of `total` shards survives the loss of so many locations and nodes.
+    pub(super) fn all(
+        total: usize,
+        parity: usize,
+        (locations, nodes): (usize, usize),
+    ) -> Vec<Self> {
+        let free = |losable: usize| match losable {
+            0 => vec![(total, 0)],
+            // A lower threshold would allow nothing more.
+            1 => vec![(parity, 0)],
+            _ => (0..=parity / losable)
+                .map(|t| (t, parity - losable * t))
+                .collect(),
+        };
+        let mut all = Vec::new();
+        for (location_free, location_budget) in free(locations) {
+            for (node_free, node_budget) in free(nodes) {
+                all.push(Self {
+                    location_free,
+                    location_budget,
+                    node_free,
+                    node_budget,
+                });
+            }
+        }
+        all
+    }
+
+    /// The most shards in one location, and on one node.
+    pub(super) fn most(&self) -> (f64, f64) {
+        (
+            (self.location_free + self.location_budget) as f64,
+            (self.node_free + self.node_budget) as f64,
+        )
+    }
 }
 
 #[derive(Debug, Clone)]
 pub(super) struct BackendSlots {
     pub(super) id: BackendId,
-    pub(super) free_bytes: u64,
+    capacity_bytes: u64,
+    free_bytes: u64,
+    /// The fewest and the most shards that the capacity model gives the backend, its node and its location.
+    wanted: [(usize, usize); 3],
     /// Number of shards on the backend.
     pub(super) count: usize,
     /// Maximum number of shards that it can hold.
@@ -42,6 +92,13 @@ pub(super) struct BackendSlots {
     /// Index of its node and location.
     node: usize,
     location: usize,
+}
+
+impl BackendSlots {
+    /// The free part of the capacity, in millionths.
+    fn emptiness(&self) -> u128 {
+        u128::from(self.free_bytes) * 1_000_000 / u128::from(self.capacity_bytes.max(1))
+    }
 }
 
 /// All backends with their shard counts, sorted by location, node and id.
@@ -62,17 +119,11 @@ impl Tree {
     pub(super) fn new(
         geometry: Geometry,
         shard_bytes: u64,
-        candidates: &[Candidate],
+        candidates: &[SizedBackend],
         held: impl Fn(BackendId) -> usize,
     ) -> Self {
         let total = geometry.total();
-        let mut sorted: BTreeMap<(&LocationName, &NodeName, BackendId), u64> = BTreeMap::new();
-        for candidate in candidates {
-            sorted.insert(
-                (&candidate.location, &candidate.node, candidate.backend),
-                candidate.free_bytes,
-            );
-        }
+        let sorted = disks::merge(candidates, shard_bytes);
         let mut tree = Self {
             parity: geometry.parity(),
             total,
@@ -82,7 +133,15 @@ impl Tree {
             locations: 0,
         };
         let mut last: Option<(&LocationName, &NodeName)> = None;
-        for ((location, node, id), free_bytes) in sorted {
+        for &SizedBackend {
+            ref location,
+            ref node,
+            disk: id,
+            capacity_bytes,
+            free_bytes,
+            ..
+        } in &sorted
+        {
             if last.is_none_or(|(known, _)| known != location) {
                 tree.locations += 1;
             }
@@ -94,7 +153,9 @@ impl Tree {
             let slots = usize::try_from(slots).map_or(total, |slots| slots.min(total));
             tree.backends.push(BackendSlots {
                 id,
+                capacity_bytes,
                 free_bytes,
+                wanted: [(0, 1), (0, total), (0, total)],
                 count: 0,
                 max: (slots + held(id)).min(total),
                 node: tree.node_location.len() - 1,
@@ -111,24 +172,45 @@ impl Tree {
 
     /// All thresholds under which these rules can hold.
     pub(super) fn thresholds(&self, rules: &Rules) -> Vec<Thresholds> {
-        let free = |losable: usize| match losable {
-            0 => vec![(self.total, 0)],
-            _ => (0..=self.parity / losable)
-                .map(|t| (t, self.parity - losable * t))
-                .collect(),
-        };
-        let mut all = Vec::new();
-        for (location_free, location_budget) in free(rules.locations) {
-            for (node_free, node_budget) in free(rules.nodes) {
-                all.push(Thresholds {
-                    location_free,
-                    location_budget,
-                    node_free,
-                    node_budget,
-                });
-            }
+        Thresholds::all(self.total, self.parity, (rules.locations, rules.nodes))
+    }
+
+    /// Makes new shards follow the capacity model, and lets `rules` allow that. Stripes that are below policy or have
+    /// another geometry are spread as far as possible instead.
+    pub(super) fn follow_shares(
+        &mut self,
+        policy: &Policy,
+        geometry: Geometry,
+        candidates: &[SizedBackend],
+        rules: &mut Rules,
+    ) {
+        if geometry != policy.geometry
+            || (rules.locations, rules.nodes) != super::choose::asked(policy)
+        {
+            return;
         }
-        all
+        let model = DiskShares::of(policy, candidates);
+        let Some(Fill { shares, .. }) = model.for_stripe(self.shard_bytes) else {
+            return;
+        };
+        let mut nodes = vec![0.0; self.node_location.len()];
+        let mut locations = vec![0.0; self.locations];
+        for (backend, share) in self.backends.iter().zip(&shares) {
+            nodes[backend.node] += share;
+            locations[backend.location] += share;
+        }
+        let nodes = wanted_counts(&nodes, rules.nodes, self.total);
+        let locations = wanted_counts(&locations, rules.locations, self.total);
+        for (backend, share) in self.backends.iter_mut().zip(shares) {
+            backend.wanted = [
+                rounded(share),
+                nodes[backend.node],
+                locations[backend.location],
+            ];
+            rules.per_backend = rules
+                .per_backend
+                .max(backend.wanted[0].1.min(model.highest_limit()));
+        }
     }
 
     /// Whether `left` more shards can be placed so that the rules hold for one of the thresholds.
@@ -197,15 +279,31 @@ impl Tree {
         nothing + location_only + node_only + both >= left
     }
 
-    /// Adds a shard to the best backend: the one with the fewest shards in its location, node and on itself, then with
-    /// the most free bytes, then with the lowest id, such that `left - 1` more shards can still be placed. Panics when
-    /// there is none: check [`Tree::completable`] first.
-    pub(super) fn add_best(
-        &mut self,
-        per_backend: usize,
-        all: &[Thresholds],
-        left: usize,
-    ) -> usize {
+    /// Places `count` more shards, and returns their disks. These take turns by location and node, so that the data
+    /// shards are spread too. Panics if the rules cannot hold: check [`Tree::completable`] first.
+    pub(super) fn add_shards(&mut self, rules: &Rules, count: usize) -> Vec<BackendId> {
+        let thresholds = self.thresholds(rules);
+        let mut before = self.clone();
+        let mut chosen = Vec::from_iter(
+            (0..count).map(|placed| self.add_best(rules, &thresholds, count - placed)),
+        );
+        for next in 0..count {
+            chosen[next..].sort_by_cached_key(|index| {
+                let backend = &before.backends[*index];
+                (before.load(*index), Reverse(backend.free_bytes), backend.id)
+            });
+            before.keep(chosen[next]);
+        }
+        chosen
+            .iter()
+            .map(|index| self.backends[*index].id)
+            .collect()
+    }
+
+    /// Adds a shard to the best backend such that `left - 1` more can still be placed. The shares decide first, then
+    /// the fewest shards in the location and on the node, then the emptier backend.
+    fn add_best(&mut self, rules: &Rules, all: &[Thresholds], left: usize) -> usize {
+        let per_backend = rules.per_backend;
         let mut nodes = vec![0_usize; self.node_location.len()];
         let mut locations = vec![0_usize; self.locations];
         for backend in &self.backends {
@@ -218,14 +316,34 @@ impl Tree {
                 backend.count < per_backend.min(backend.max)
             })
             .collect();
-        order.sort_by_key(|index| {
-            let backend = &self.backends[*index];
-            let free = std::cmp::Reverse(backend.free_bytes);
+        // A shard should exceed no share, and should go where a share is not reached yet.
+        let fit = |backend: &BackendSlots| {
+            let counts = [
+                backend.count,
+                nodes[backend.node],
+                locations[backend.location],
+            ];
+            let excess = [0, 1, 2].map(|level| match counts[level] < backend.wanted[level].1 {
+                true => 0,
+                false => counts[level] + 1,
+            });
             (
+                excess,
+                [0, 1, 2].map(|level| counts[level] >= backend.wanted[level].0),
+            )
+        };
+        let open = order.iter().map(|index| &self.backends[*index]);
+        let emptiest = open.min_by_key(|backend| (fit(backend), Reverse(backend.emptiness())));
+        let emptiest = emptiest.map_or(0, BackendSlots::emptiness);
+        order.sort_by_cached_key(|index| {
+            let backend = &self.backends[*index];
+            let has_location_share = backend.wanted[2].1 < self.total;
+            (
+                fit(backend),
+                has_location_share && backend.emptiness() + FULLER_BY < emptiest,
                 locations[backend.location],
                 nodes[backend.node],
-                backend.count,
-                free,
+                Reverse((backend.emptiness(), backend.free_bytes)),
                 backend.id,
             )
         });
@@ -278,9 +396,9 @@ impl Tree {
         // No stripe survives the loss of more domains than it has parity shards.
         let locations = locations.min(self.parity);
         let nodes = nodes.min(self.parity);
-        for per_backend in 1..=self.parity {
+        for locations in (0..=locations).rev() {
             for nodes in (0..=nodes).rev() {
-                for locations in (0..=locations).rev() {
+                for per_backend in 1..=self.parity {
                     let rules = Rules {
                         locations,
                         nodes,
@@ -296,7 +414,7 @@ impl Tree {
     }
 
     /// Describes the backends that can take shards, as text.
-    pub(super) fn describe(&self, candidates: &[Candidate], shard_bytes: u64) -> String {
+    pub(super) fn describe(&self, candidates: &[SizedBackend], shard_bytes: u64) -> String {
         let mut lines = BTreeMap::<&LocationName, (BTreeMap<&NodeName, ()>, usize, usize)>::new();
         for candidate in candidates {
             let (nodes, usable, full) = lines.entry(&candidate.location).or_default();
@@ -327,6 +445,26 @@ impl Tree {
             lines.into_iter().map(line).collect::<Vec<_>>().join("; ")
         )
     }
+}
+
+/// The fewest and the most shards for nodes or locations with these shares, of which `losable` may be lost.
+fn wanted_counts(shares: &[f64], losable: usize, total: usize) -> Vec<(usize, usize)> {
+    if losable == 0 {
+        // Such domains do not limit what fits, so shards are spread evenly over them.
+        return vec![(0, total); shares.len()];
+    }
+    let mut counts = Vec::from_iter(shares.iter().copied().map(rounded));
+    if losable > 1 {
+        // The largest domains share a budget. A stripe that left it unused would take too much from the small ones.
+        let most = counts.iter().map(|count| count.1).max().unwrap_or(0);
+        let mut large = Vec::from_iter(
+            (0..shares.len()).filter(|at| most > 1 && counts[*at] == (most - 1, most)),
+        );
+        large.sort_by(|a, b| shares[*b].total_cmp(&shares[*a]));
+        large.truncate(rounded(large.iter().map(|at| shares[*at].fract()).sum()).0);
+        large.into_iter().for_each(|at| counts[at].0 = most);
+    }
+    counts
 }
 
 /// `1 node`, `2 nodes`.

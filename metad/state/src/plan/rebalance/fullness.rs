@@ -7,7 +7,10 @@
 //! After a move, the target is no fuller than the source. So every move lowers the sum of `kept² / capacity` over all
 //! backends, and no series of moves leads back to an earlier placement. The reported free space can forbid a move but
 //! never causes one, because it also depends on other files and backends on the same disk.
+//!
+//! The capacity model comes before fullness: see `bottlenecks`.
 
+use super::bottlenecks::{SpaceRole, StripeLimits};
 use crate::placement;
 use crate::plan::free_space::SHORT_BELOW_PERCENT;
 use crate::plan::index::Index;
@@ -24,6 +27,7 @@ pub(super) const POINT: u64 = 10_000;
 pub(super) struct BackendSpace {
     pub(super) backend: BackendId,
     pub(super) agent: AgentId,
+    pub(super) role: SpaceRole,
     pub(super) capacity_bytes: u64,
     /// Reported used and free bytes together: less than the capacity if the disk is smaller, or holds other files.
     pub(super) usable_bytes: u64,
@@ -41,7 +45,7 @@ pub(super) fn share(bytes: u64, of_bytes: u64) -> u64 {
 }
 
 impl BackendSpace {
-    fn kept_bytes(&self) -> u64 {
+    pub(super) fn kept_bytes(&self) -> u64 {
         self.shard_bytes.saturating_add(self.other_bytes)
     }
 
@@ -56,6 +60,14 @@ impl BackendSpace {
     /// Whether this backend may give a shard of `bytes` to `target`. It must be fuller than `target` by more than
     /// `gap`, and `target` must have room and must not become the fuller backend.
     pub(super) fn may_give(&self, target: &Self, bytes: u64, gap: u64) -> bool {
+        match (self.role, target.role) {
+            (SpaceRole::Gives, SpaceRole::Takes(_)) => return target.has_room_for(bytes),
+            // Such a move would block space.
+            (SpaceRole::Ample | SpaceRole::Takes(_), SpaceRole::Bottleneck | SpaceRole::Gives) => {
+                return false;
+            }
+            _ => {}
+        }
         if self.fullness() <= target.fullness().saturating_add(gap) {
             return false;
         }
@@ -65,6 +77,14 @@ impl BackendSpace {
             // A target whose disk offers less than its capacity takes its share of what the disk offers.
             && share(target_bytes, target.usable_bytes) <= share(self.kept_bytes(), self.usable_bytes)
             && target.has_room_for(bytes)
+    }
+
+    /// The limits of a move to `target`, if that move frees blocked space.
+    pub(super) fn frees_space_on(&self, target: &Self) -> Option<StripeLimits> {
+        match (self.role, target.role) {
+            (SpaceRole::Gives, SpaceRole::Takes(limits)) => Some(limits),
+            _ => None,
+        }
     }
 
     /// Whether a moved shard of `bytes` fits. Moves must leave a reserve for pushes and repairs.
@@ -79,42 +99,61 @@ impl BackendSpace {
         (self.backend, self.capacity_bytes) == (earlier.backend, earlier.capacity_bytes)
     }
 
-    /// Whether the fullness, or the occupied share of the usable space, has changed by more than `tolerance`.
+    /// Whether the fullness, or the occupied share of the usable space, has changed by more than `tolerance`, or
+    /// whether the backend may take shards that it could not take before.
     pub(super) fn has_changed(&self, earlier: &Self, tolerance: u64) -> bool {
         let occupied = |space: &Self| share(space.occupied_bytes(), space.usable_bytes);
-        self.fullness().abs_diff(earlier.fullness()) > tolerance
+        (matches!(self.role, SpaceRole::Takes(_)) && self.role != earlier.role)
+            || self.fullness().abs_diff(earlier.fullness()) > tolerance
             || occupied(self).abs_diff(occupied(earlier)) > tolerance
     }
 }
 
 /// Whether the record survives as many lost locations, nodes and backends after the move as before. Then it also
 /// still meets its policy. A journal must keep its margin too.
+///
+/// With `limits`, the record may come down to what its volume survives anyway, which the weakest record decides.
 pub(super) fn keeps_tolerance(
     record: &EncodingRecord,
     shard: u32,
     to: BackendId,
     index: &Index,
+    limits: Option<StripeLimits>,
 ) -> bool {
     let sites = index.sites();
+    let policy = index.volume(record.volume).map(|volume| volume.policy);
+    let limits = limits.filter(|limits| {
+        Some(limits.policy) == policy && limits.policy.geometry == record.geometry
+    });
     let from = record.shards[shard as usize].backend;
-    let shards_on = |id| record.shards.iter().filter(|s| s.backend == id).count();
-    if shards_on(to) >= shards_on(from) {
+    let shards_on = |id| {
+        record
+            .shards
+            .iter()
+            .filter(|s| sites.disk_of(s.backend) == sites.disk_of(id))
+            .count()
+    };
+    if shards_on(to) >= shards_on(from).max(limits.map_or(0, |limits| limits.shards_max)) {
         return false;
     }
     let mut moved = record.clone();
     moved.shards[shard as usize].backend = to;
-    let before = placement::survival(record, sites, |_| true);
-    let after = placement::survival(&moved, sites, |_| true);
-    let margin = |record: &EncodingRecord| {
-        index
-            .volume(record.volume)
-            .map(|volume| margin_of(record, &volume.policy, sites))
+    let before = match limits {
+        Some(_) => index.health(record.volume).budget(),
+        None => Some(placement::budget(placement::survival(
+            record,
+            sites,
+            |_| true,
+        ))),
     };
+    let after = placement::survival(&moved, sites, |_| true);
+    let margin = |record: &EncodingRecord| policy.map(|policy| margin_of(record, &policy, sites));
     placement::survives_one_backend(&moved)
+        && policy.is_some_and(|policy| placement::holds(&policy, after))
         && margin(&moved) >= margin(record)
         && before.zip(after).is_some_and(|(before, after)| {
             after.locations >= before.locations
                 && after.nodes >= before.nodes
-                && after.backends >= before.backends
+                && after.backends >= before.backends.max(1)
         })
 }

@@ -126,7 +126,7 @@ fn try_move<K: Kv>(
         *work_left = work_left.saturating_sub(1);
         let to = target.backend;
         if !source.may_give(target, record.shard_bytes, MOVE_ABOVE)
-            || !keeps_tolerance(&record, shard, to, index)
+            || !keeps_tolerance(&record, shard, to, index, source.frees_space_on(target))
         {
             continue;
         }
@@ -156,5 +156,6 @@ pub(in crate::plan) fn is_better_placed<K: Kv>(
         state.backend_load(to.id)?.bytes + record.shard_bytes,
         to.capacity_bytes,
     );
-    Ok(target <= source.saturating_add(MOVE_ABOVE) && keeps_tolerance(record, shard, to.id, index))
+    Ok(target <= source.saturating_add(MOVE_ABOVE)
+        && keeps_tolerance(record, shard, to.id, index, None))
 }

@@ -27,7 +27,7 @@ impl World {
         let candidates = self
             .index
             .backends()
-            .map(|backend| placement::candidate(backend, free_bytes));
+            .map(|backend| backend.sized(backend.id, free_bytes));
         let volume = self.index.volume(VOLUME).unwrap();
         wider_stripe(
             &self.cluster.state(),

@@ -14,6 +14,7 @@ use qsfs_types::api::{
 };
 use qsfs_types::status::RebalanceStatus;
 use qsfs_zstor::id::{AgentId, BackendId, DatafileId, Stream};
+use qsfs_zstor::internal::DiskShares;
 use qsfs_zstor::policy::{Geometry, Policy};
 use qsfs_zstor::record::{EncodingRecord, ShardState};
 use std::collections::{BTreeMap, VecDeque};
@@ -130,6 +131,23 @@ impl UnevenWorld {
             .sum()
     }
 
+    fn shares(&self) -> DiskShares {
+        let sized = |backend: &Backend| {
+            backend.sized(
+                backend.id,
+                self.report(backend).free_bytes + self.world.deleting.on(backend.id),
+            )
+        };
+        DiskShares::of(
+            &policy(),
+            &Vec::from_iter(self.world.index.backends().map(sized)),
+        )
+    }
+
+    fn room(&self) -> u64 {
+        self.shares().free_bytes_within_limits()
+    }
+
     fn report(&self, backend: &Backend) -> BackendFacts {
         let used = |id| self.kept_bytes(id) + self.world.deleting.on(id);
         let mut free_bytes = backend.capacity_bytes.saturating_sub(used(backend.id));
@@ -224,12 +242,16 @@ impl UnevenWorld {
             }
             let datafile = job.record.datafile;
             let unevenness = self.unevenness();
+            let room = self.room();
             let decision = Decision::Rebuild {
                 agent,
                 job: job.clone(),
             };
             self.world.carry_out(decision);
-            assert!(self.unevenness() < unevenness, "{job:?} evens nothing out");
+            assert!(
+                self.unevenness() < unevenness || self.room() > room,
+                "{job:?} gains nothing"
+            );
             let before = self.survival(&job.record);
             let after = self.survival(&self.world.get(datafile.0));
             assert!((0..3).all(|kind| after[kind] >= before[kind]), "{job:?}");
@@ -502,7 +524,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 48, rng_seed: RngSeed::Fixed(35), ..ProptestConfig::default() })]
 
     /// [`UnevenWorld::advance_jobs`] checks that no move lowers what a datafile survives, and that every move makes the
-    /// backends more even, which rules out oscillation.
+    /// backends more even or makes room for more data.
     #[test]
     fn backends_end_within_ten_points_where_the_policy_allows(
         capacities_mib in prop::collection::vec(1_000u64..4_000, 8),

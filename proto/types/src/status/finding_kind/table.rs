@@ -142,10 +142,18 @@ findings! {
         meaning: "A backend is full. New shards go to other backends.",
         advice: "Add a disk (`qsfs backend attach`), or delete data.",
     }
+    DiskNeeded {
+        name: "DISK_NEEDED",
+        section: Storage,
+        meaning: "A volume has next to no room left at its policy. Other disks still take its writes, but that data \
+            does not survive every loss that the policy names.",
+        advice: "Add a disk at the location that the finding names (`qsfs backend attach`), or delete data. The data \
+            then returns to its policy by itself.",
+    }
     SpaceRunsOut {
         name: "SPACE_RUNS_OUT",
         section: Storage,
-        meaning: "At the growth of the last 30 days, the backends will be full within 30 days.",
+        meaning: "At the growth of the last 30 days, the room at full policy will be used up within 30 days.",
         advice: "Add disks (`qsfs backend attach`), or delete data. The finding also ends when growth slows, as after \
             a first upload.",
     }

@@ -1,0 +1,163 @@
+//! Says what fits into each volume, which space its policy cannot use, and where a disk is needed.
+
+use super::advice::PolicyAdvice;
+use crate::placement::SiteMap;
+use crate::state::backends::BackendLoad;
+use qsfs_proto::api::{Backend, BackendFacts, Volume};
+use qsfs_proto::internal::{VolumeCapacity, expected_shares};
+use qsfs_proto::status::{Finding, FindingKind, StatusVerdict, VolumeStatus};
+use qsfs_proto::units;
+use qsfs_zstor::id::BackendId;
+use qsfs_zstor::internal::{DiskShares, WantedDisk};
+use qsfs_zstor::placement::capacity_per_shard;
+use qsfs_zstor::policy::Policy;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// A disk is advised if it gains more than `1 / WORTHWHILE_PART` of the volume.
+const WORTHWHILE_PART: u64 = 32;
+
+/// The room below which a volume of this size needs a disk. It is above the reserve of a mount, so the finding appears
+/// before `df` shows zero.
+fn least_room_bytes(total_bytes: u64) -> u64 {
+    (total_bytes / 12).min(512 << 20).max(total_bytes / 100)
+}
+
+/// The backends of the cluster with their free space.
+pub(super) struct ClusterCapacity<'a> {
+    sites: &'a SiteMap,
+    free: BTreeMap<BackendId, u64>,
+    /// The bytes of all shards.
+    pub(super) stored_bytes: u64,
+    /// Many volumes may have the same policy, and the search for a better one tries every geometry.
+    advice: BTreeMap<String, Option<PolicyAdvice>>,
+}
+
+impl<'a> ClusterCapacity<'a> {
+    pub(super) fn new(
+        sites: &'a SiteMap,
+        backends: &[(Backend, BackendLoad)],
+        facts: &BTreeMap<BackendId, BackendFacts>,
+    ) -> Self {
+        let free = |(backend, load): &(Backend, BackendLoad)| {
+            let reported = facts.get(&backend.id).filter(|facts| facts.healthy);
+            let unused = backend.capacity_bytes.saturating_sub(load.bytes);
+            (
+                backend.id,
+                reported.map_or(unused, |facts| facts.free_bytes.min(unused)),
+            )
+        };
+        Self {
+            sites,
+            free: backends.iter().map(free).collect(),
+            stored_bytes: backends.iter().map(|(_, load)| load.bytes).sum(),
+            advice: BTreeMap::new(),
+        }
+    }
+
+    fn shares(&self, policy: &Policy) -> DiskShares {
+        let backends = Vec::from_iter(self.sites.backends());
+        expected_shares(policy, &backends, |backend| {
+            self.sites.sized(backend, self.free[&backend.id])
+        })
+    }
+
+    /// The bytes of shards that still fit at this policy. `None` if the disks cannot meet it.
+    pub(super) fn room_for_shards(&self, policy: &Policy) -> Option<u64> {
+        let shares = self.shares(policy);
+        let per_shard = shares.free_bytes() / policy.geometry.data() as u64;
+        (shares.total_bytes() > 0).then(|| per_shard.saturating_mul(policy.geometry.total() as u64))
+    }
+
+    /// Fills in the capacity of a volume and the advice for it. Returns a finding if it needs a disk.
+    pub(super) fn describe(
+        &mut self,
+        volume: &Volume,
+        status: &mut VolumeStatus,
+    ) -> Option<Finding> {
+        let policy = volume.policy;
+        let advice = self
+            .advice
+            .entry(policy.as_options())
+            .or_insert_with(|| PolicyAdvice::find(policy, self.sites));
+        if let Some(advice) = advice {
+            status.advice = advice.text(volume, status.retention.is_some());
+        }
+        let shares = self.shares(&policy);
+        let total_bytes = Some(shares.total_bytes()).filter(|bytes| *bytes > 0)?;
+        let data = policy.geometry.data() as u64;
+        let mut free_bytes = shares.free_bytes();
+        if status.below_policy > 0 && status.to_reencode == 0 {
+            // Data below policy will need its share of the free space.
+            let stored_bytes = self.stored_bytes / policy.geometry.total() as u64 * data;
+            free_bytes = free_bytes.min(total_bytes.saturating_sub(stored_bytes.min(status.bytes)));
+        }
+        status.capacity = Some(VolumeCapacity {
+            total_bytes,
+            free_bytes,
+            unusable_bytes: shares.unusable_bytes(),
+            advice: disks_to_add(&policy, &shares).unwrap_or_default(),
+        });
+        let least_bytes = least_room_bytes(total_bytes);
+        let free = Vec::from_iter(
+            self.sites
+                .in_service()
+                .iter()
+                .map(|one| self.free[&one.backend]),
+        );
+        let accepted_bytes = capacity_per_shard(&free, policy.geometry).saturating_mul(data);
+        let goes_below =
+            accepted_bytes > free_bytes.saturating_add(least_bytes / 2) || status.below_policy > 0;
+        (free_bytes < least_bytes && goes_below)
+            .then(|| self.disk_needed(volume, &shares, free_bytes))
+    }
+
+    fn disk_needed(&self, volume: &Volume, shares: &DiskShares, free_bytes: u64) -> Finding {
+        let full = shares.bottlenecks(least_room_bytes(shares.total_bytes()));
+        let full = full.iter().filter_map(|id| self.sites.backend(*id));
+        let places = BTreeSet::from_iter(
+            full.map(|one| place(&volume.policy, one.location.as_str(), one.node.as_str())),
+        );
+        let text = format!(
+            "volume {} has room for only {} more at its policy, and what is written beyond that survives less. Add a \
+             disk {}, or delete data",
+            volume.name,
+            units::bytes(free_bytes),
+            Vec::from_iter(places).join(" and ")
+        );
+        Finding::new(
+            FindingKind::DiskNeeded,
+            &volume.name,
+            StatusVerdict::Warning,
+            text,
+        )
+    }
+}
+
+fn place(policy: &Policy, location: &str, node: &str) -> String {
+    match (policy.survive_locations, policy.survive_nodes) {
+        (0, 1..) => format!("on {node} at {location}"),
+        _ => format!("at {location}"),
+    }
+}
+
+fn disks_to_add(policy: &Policy, shares: &DiskShares) -> Option<String> {
+    let (wanted, then_bytes) = shares.wanted_disks();
+    let total_bytes = shares.total_bytes();
+    let describe = |disk: &WantedDisk| {
+        format!(
+            "{} {}",
+            units::bytes(disk.bytes),
+            place(policy, disk.location.as_str(), disk.node.as_str())
+        )
+    };
+    (then_bytes.saturating_sub(total_bytes) > total_bytes / WORTHWHILE_PART).then(|| {
+        format!(
+            "The policy {} cannot use {} of the disks. With another {}, it would hold {} instead of {}.",
+            policy.geometry,
+            units::bytes(shares.unusable_bytes()),
+            Vec::from_iter(wanted.iter().map(describe)).join(" and "),
+            units::bytes(then_bytes),
+            units::bytes(total_bytes)
+        )
+    })
+}
