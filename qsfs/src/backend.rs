@@ -9,7 +9,7 @@ use qsfs_admin::connection::ClusterConnection;
 use qsfs_agent::BackendSpec;
 use qsfs_agent::control::AgentChange;
 use qsfs_agent::options::parse_capacity;
-use qsfs_metad::placement::check_can_leave;
+use qsfs_metad::placement::SiteMap;
 use qsfs_proto::ErrorKind;
 use qsfs_proto::api::{Intent, MetadError, Mutation};
 use qsfs_proto::status::BackendState;
@@ -167,7 +167,16 @@ async fn check_policies_without(connection: &ClusterConnection, id: u64) -> Resu
     if let Ok(removed) = client.removed_volumes().await {
         volumes.extend(removed.volumes.into_iter().map(|removed| removed.volume));
     }
-    check_can_leave(BackendId(id), &volumes, &client.backends().await?).map_err(MetadError::from)
+    let disks = client
+        .backend_facts()
+        .await?
+        .iter()
+        .map(|one| (one.backend, one.disk()))
+        .collect();
+    let sites = SiteMap::new(client.backends().await?).with_disks(disks);
+    sites
+        .check_can_leave(BackendId(id), &volumes)
+        .map_err(MetadError::from)
 }
 
 async fn list(connection: &ClusterConnection, json: bool) -> anyhow::Result<()> {

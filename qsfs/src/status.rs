@@ -214,7 +214,12 @@ fn volume_lines(volume: &VolumeStatus) -> String {
     );
     let left = volume.may_still_fail.unwrap_or(volume.loss_budget);
     let _ = write!(text, "\n  may still fail: {}", losses(left));
-    for sentence in [&volume.survives, &volume.advice] {
+    if let Some(capacity) = &volume.capacity {
+        let [free, total] = [capacity.free_bytes, capacity.total_bytes].map(units::bytes);
+        let _ = write!(text, "\n  room at this policy: {free} of {total}");
+    }
+    let disks = volume.capacity.as_ref().map(|capacity| &capacity.advice);
+    for sentence in [&volume.survives, &volume.advice].into_iter().chain(disks) {
         if !sentence.is_empty() {
             let _ = write!(text, "\n  {}", printable(sentence));
         }

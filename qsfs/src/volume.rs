@@ -18,14 +18,14 @@ use clap::builder::BoolishValueParser;
 use clap::{Args, Subcommand};
 use qsfs_admin::connection::ClusterConnection;
 use qsfs_admin::internal::ParseError;
+use qsfs_admin::internal::{policy_plan, policy_summary};
 use qsfs_admin::policy;
 pub(crate) use qsfs_admin::volume::NewVolume;
 use qsfs_admin::volume::SettingsChange;
 use qsfs_proto::api::{FsyncMode, Mutation, Volume, VolumeSettings};
-use qsfs_proto::units::counted;
 use qsfs_zstor::id::VolumeName;
 use qsfs_zstor::placement::RequiredSurvival;
-use qsfs_zstor::policy::{Geometry, Policy};
+use qsfs_zstor::policy::Geometry;
 use serde_json::{Value, json};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -116,8 +116,8 @@ pub(crate) enum VolumeCommand {
 pub(crate) struct CreateArguments {
     /// Name of the volume
     name: VolumeName,
-    /// Number of data and parity shards per datafile [default: the geometry that meets --survive and stores the
-    /// fewest bytes]
+    /// Number of data and parity shards per datafile [default: the geometry that meets --survive and with which
+    /// the disks hold most]
     #[arg(long, value_name = "K+M", required_unless_present = "survive")]
     policy: Option<Geometry>,
     /// Failures that data must survive at the same time, such as location=1,node=1 [default: the most that
@@ -266,6 +266,7 @@ async fn create_and_report(
         .kit
         .clone()
         .unwrap_or_else(|| PathBuf::from(format!("{}.kit", arguments.name)));
+    let backends = policy::sized_backends(connection).await?;
     let new = NewVolume {
         name: arguments.name.clone(),
         geometry: arguments.policy,
@@ -285,7 +286,7 @@ async fn create_and_report(
          volume\n\
          cannot be recovered without the kit. Everyone who has the kit can read the volume.\n",
         volume.name,
-        policy_summary(&volume.policy),
+        policy_summary(&volume.policy, &backends),
         kit.canonicalize().unwrap_or(kit).display()
     ))?;
     let others = async {
@@ -300,28 +301,6 @@ async fn create_and_report(
     others
         .await
         .context("not all options were set; repeat them with `qsfs volume set`")
-}
-
-fn policy_summary(policy: &Policy) -> String {
-    let data = policy.geometry.data();
-    let total = policy.geometry.total();
-    let locations = u64::from(policy.survive_locations);
-    let loss = match (locations, u64::from(policy.survive_nodes)) {
-        (0, 0) => counted((total - data) as u64, "disk"),
-        (0, nodes) => counted(nodes, "node"),
-        // A policy that survives the loss of some locations also survives the loss of as many nodes.
-        (_, nodes) if nodes <= locations => counted(locations, "location"),
-        (_, nodes) => format!(
-            "{} or {}",
-            counted(locations, "location"),
-            counted(nodes, "node")
-        ),
-    };
-    format!(
-        "policy {}, survives the loss of {loss}; {:.2} bytes stored per byte",
-        policy.geometry,
-        total as f64 / data as f64
-    )
 }
 
 /// A volume as JSON, with ids in hexadecimal as everywhere else.
@@ -384,6 +363,7 @@ async fn info(connection: &ClusterConnection, name: &VolumeName, json: bool) -> 
         shown["settings"]["fsync"] = fsync.to_string().into();
         return print_json("volume", &shown);
     }
+    let backends = policy::sized_backends(connection).await?;
     let settings = &volume.settings;
     let writer = volume.lease.as_ref().map_or("none".to_owned(), |lease| {
         format!(
@@ -397,7 +377,7 @@ async fn info(connection: &ClusterConnection, name: &VolumeName, json: bool) -> 
          push interval {}, datafile size {}, quota {}, fsync {fsync}\n{}\n{}",
         volume.name,
         volume.id,
-        policy_summary(&volume.policy),
+        policy_summary(&volume.policy, &backends),
         volume.epoch,
         volume.head.datafile,
         volume.head.recover_from,
@@ -457,30 +437,16 @@ async fn set_policy(
     change: &PolicyChange,
     new_storage_limit: Option<u64>,
 ) -> anyhow::Result<()> {
-    let old = volume.policy;
     let policy = policy::choose_and_warn(connection, change.policy, change.survive, notice).await?;
     policy::check_space(connection, volume, policy).await?;
     policy::check_storage_limit(connection, volume, policy, new_storage_limit).await?;
-    let mut plan = format!(
-        "change volume {}\nfrom {}\nto   {}",
-        volume.name,
-        policy_summary(&old),
-        policy_summary(&policy)
+    let backends = policy::sized_backends(connection).await?;
+    let plan = policy_plan(
+        volume,
+        &policy,
+        &backends,
+        &connection.client().status().await?,
     );
-    if policy.survive_locations < old.survive_locations || policy.survive_nodes < old.survive_nodes
-    {
-        plan.push_str("\nwarning: the volume will survive fewer losses than now");
-    }
-    if policy.geometry != old.geometry {
-        let volumes = connection.client().status().await?.volumes;
-        let stored = volumes
-            .into_iter()
-            .find(|stored| stored.name == volume.name.as_str())
-            .unwrap_or_default();
-        plan.push_str(&format!("\nthe agents re-encode {} in {} datafiles in the background; `qsfs status` shows the \
-                                progress\nif you keep your own copies of metadata backups, make a new one when \
-                                re-encoding has finished", units::bytes(stored.bytes), stored.datafiles));
-    }
     if change.apply {
         connection
             .apply(Mutation::SetPolicy {

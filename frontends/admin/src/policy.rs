@@ -1,5 +1,6 @@
 //! Chooses the policy of a volume from the backends of the cluster.
 
+pub(crate) mod plan;
 mod space;
 
 pub use space::{check_space, check_storage_limit};
@@ -8,12 +9,11 @@ use crate::CommandError;
 use crate::connection::ClusterConnection;
 use qsfs_proto::ErrorKind;
 use qsfs_proto::api::{Intent, Verdict};
-use qsfs_zstor::id::BackendId;
+use qsfs_zstor::internal::{SizedBackend, advised_policy, check_placeable};
 use qsfs_zstor::placement::{
-    Candidate, RequiredSurvival, exact_policy, safest_policy, smallest_policy,
+    Candidate, RequiredSurvival, UnmetPolicy, safest_policy, smallest_policy,
 };
 use qsfs_zstor::policy::{Geometry, Policy};
-use std::collections::BTreeMap;
 
 /// The best policy that the backends allow now.
 #[non_exhaustive]
@@ -35,17 +35,29 @@ pub async fn choose(
 ) -> anyhow::Result<ChosenPolicy> {
     let all = in_service(connection).await?;
     let choose_with = |counts: fn(Verdict) -> bool| {
-        let candidates = with_verdict(&all, counts);
-        match (geometry, survive) {
-            (Some(geometry), None) => safest_policy(geometry, &candidates),
-            (Some(geometry), Some(survive)) => exact_policy(geometry, survive, &candidates),
-            (None, survive) => smallest_policy(survive.unwrap_or_default(), &candidates),
-        }
+        let backends = with_verdict(&all, counts);
+        let candidates = Vec::from_iter(backends.iter().cloned().map(Candidate::from));
+        let policy = match (geometry, survive) {
+            (Some(geometry), None) => safest_policy(geometry, &candidates)?,
+            (Some(geometry), Some(survive)) => survive.with(geometry),
+            (None, survive) => match advised_policy(survive.unwrap_or_default(), 1, &backends) {
+                Some(policy) => policy,
+                // This says what is missing.
+                None => smallest_policy(survive.unwrap_or_default(), &candidates)?,
+            },
+        };
+        check_placeable(&policy, &backends).map(|()| policy)
     };
     let policy = choose_with(|verdict| verdict != Verdict::Lost).map_err(|missing| {
+        let hint = match missing {
+            UnmetPolicy::TooFewBackends { .. } => {
+                ". With --survive, a disk may take several shards"
+            }
+            _ => "",
+        };
         CommandError::new(
             ErrorKind::PolicyUnmet,
-            format!("policy cannot be met: {missing}"),
+            format!("policy cannot be met: {missing}{hint}"),
         )
     })?;
     let better = choose_with(|_| true)
@@ -87,33 +99,36 @@ fn brief(policy: &Policy) -> String {
 
 /// Returns the backends that are not lost. They accept shards now, or may soon do so again.
 pub async fn candidates(connection: &ClusterConnection) -> anyhow::Result<Vec<Candidate>> {
+    Ok(sized_backends(connection)
+        .await?
+        .into_iter()
+        .map(Candidate::from)
+        .collect())
+}
+
+/// Like [`candidates`], as inputs of the capacity model.
+#[doc(hidden)]
+pub async fn sized_backends(connection: &ClusterConnection) -> anyhow::Result<Vec<SizedBackend>> {
     let all = in_service(connection).await?;
     Ok(with_verdict(&all, |verdict| verdict != Verdict::Lost))
 }
 
-fn with_verdict(all: &[(Verdict, Candidate)], counts: fn(Verdict) -> bool) -> Vec<Candidate> {
+fn with_verdict(all: &[(Verdict, SizedBackend)], counts: fn(Verdict) -> bool) -> Vec<SizedBackend> {
     let counted = all.iter().filter(|(verdict, _)| counts(*verdict));
     counted.map(|(_, candidate)| candidate.clone()).collect()
 }
 
-async fn in_service(connection: &ClusterConnection) -> anyhow::Result<Vec<(Verdict, Candidate)>> {
+async fn in_service(
+    connection: &ClusterConnection,
+) -> anyhow::Result<Vec<(Verdict, SizedBackend)>> {
     let facts = connection.client().backend_facts().await?;
-    let free: BTreeMap<BackendId, u64> = facts
-        .iter()
-        .map(|fact| (fact.backend, fact.free_bytes))
-        .collect();
     let backends = connection.client().backends().await?.into_iter();
     Ok(backends
         .filter(|backend| backend.intent == Intent::Serve)
         .map(|backend| {
-            let candidate = Candidate {
-                backend: backend.id,
-                free_bytes: free
-                    .get(&backend.id)
-                    .copied()
-                    .unwrap_or(backend.capacity_bytes),
-                location: backend.location,
-                node: backend.node,
+            let candidate = match facts.iter().find(|facts| facts.backend == backend.id) {
+                Some(facts) => backend.sized(facts.disk(), facts.free_bytes),
+                None => backend.sized(backend.id, backend.capacity_bytes),
             };
             (backend.verdict, candidate)
         })

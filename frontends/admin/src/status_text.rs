@@ -105,6 +105,17 @@ pub fn forecast_line(status: &Status) -> Option<String> {
     (days < 3_650).then(|| format!("space: full in {days_text} at the recent growth"))
 }
 
+/// The advice for better policies, and then for further disks. Volumes with the same policy need the same disks.
+#[doc(hidden)]
+pub fn advice(volumes: &[VolumeStatus]) -> Vec<String> {
+    let policies = volumes.iter().map(|volume| &volume.advice);
+    let disks = volumes
+        .iter()
+        .filter_map(|volume| Some(&volume.capacity.as_ref()?.advice));
+    let all = policies.chain(std::collections::BTreeSet::from_iter(disks));
+    all.filter(|text| !text.is_empty()).cloned().collect()
+}
+
 /// Summarises re-silvering and rebalancing in one line.
 pub fn resilver_line(resilver: &ResilverStatus) -> String {
     let repairs = repairs(resilver);

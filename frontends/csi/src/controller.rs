@@ -15,7 +15,7 @@ use qsfs_proto::identity::provisioner;
 use qsfs_volume::kit::RecoveryKit;
 use qsfs_volume::session::Session;
 
-use qsfs_zstor::placement::capacity_per_shard;
+use qsfs_zstor::internal::DiskShares;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tonic::Status;
@@ -242,21 +242,16 @@ impl Provisioner {
         if let Ok(Some(_)) = unsupported(&request.volume_capabilities) {
             return Ok(csi::GetCapacityResponse::default());
         }
-        let geometry =
-            match policy::choose(&connection, parameters.policy, parameters.survive).await {
-                Err(error) if qsfs_admin::kind_of(&error) == ErrorKind::PolicyUnmet => {
-                    return Ok(csi::GetCapacityResponse::default());
-                }
-                chosen => chosen?.policy.geometry,
-            };
-        let free: Vec<_> = policy::candidates(&connection)
-            .await?
-            .iter()
-            .map(|backend| backend.free_bytes)
-            .collect();
+        let policy = match policy::choose(&connection, parameters.policy, parameters.survive).await
+        {
+            Err(error) if qsfs_admin::kind_of(&error) == ErrorKind::PolicyUnmet => {
+                return Ok(csi::GetCapacityResponse::default());
+            }
+            chosen => chosen?.policy,
+        };
+        let shares = DiskShares::of(&policy, &policy::sized_backends(&connection).await?);
         Ok(csi::GetCapacityResponse {
-            available_capacity: (capacity_per_shard(&free, geometry) * geometry.data() as u64)
-                .cast_signed(),
+            available_capacity: shares.free_bytes().cast_signed(),
         })
     }
 }

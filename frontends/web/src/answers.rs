@@ -193,11 +193,11 @@ pub(crate) fn space(status: &Status) -> String {
     let is_full = findings.any(|finding| finding.is(qsfs_proto::status::FindingKind::BackendFull));
     let when = match status.full_in_s.map(|seconds| seconds / DAY_S) {
         _ if is_full => "At least one disk is full or nearly full now.".to_owned(),
-        Some(0) => "The first disk is full within a day.".to_owned(),
+        Some(0) => "The usable space is full within a day.".to_owned(),
         Some(days @ ..FORECAST_DAYS_MAX) => {
             let date = qsfs_proto::clock::format_rfc3339(now_ms() + days * DAY_S * 1_000);
             format!(
-                "At the recent growth, the first disk is full in {}, around {}.",
+                "At the recent growth, the usable space is full in {}, around {}.",
                 counted(days, "day"),
                 date.get(..10).unwrap_or(&date)
             )
@@ -205,10 +205,28 @@ pub(crate) fn space(status: &Status) -> String {
         Some(_) => "At the recent growth, that takes more than ten years.".to_owned(),
         None => "There is no forecast, because the data has not grown over a whole day.".to_owned(),
     };
-    format!(
-        "{when} The disks that work have {} free.",
-        units::bytes(free_bytes)
-    )
+    let mut sentences = vec![
+        when,
+        format!(
+            "The disks that work have {} free.",
+            units::bytes(free_bytes)
+        ),
+    ];
+    for volume in &status.volumes {
+        if let Some(capacity) = &volume.capacity {
+            let room = format!(
+                "At the policy {}, another {} of data fit.",
+                volume.policy,
+                units::bytes(capacity.free_bytes)
+            );
+            for sentence in [room, capacity.advice.clone()] {
+                if !sentence.is_empty() && !sentences.contains(&sentence) {
+                    sentences.push(sentence);
+                }
+            }
+        }
+    }
+    sentences.join(" ")
 }
 
 /// Names a disk as its owner knows it, such as `/disks/a/qsfs on nas at ams`.

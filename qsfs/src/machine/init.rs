@@ -13,7 +13,6 @@ use qsfs_metad::BootstrapOptions;
 use qsfs_proto::api::{ClusterSettings, MetadError, Mutation, VolumeSettings};
 use qsfs_volume::kit::RecoveryKit;
 use qsfs_zstor::id::{VolumeId, VolumeName};
-use qsfs_zstor::placement::{RequiredSurvival, roomiest_policy};
 use std::path::Path;
 
 const DEFAULT_VOLUME: &str = "files";
@@ -291,17 +290,9 @@ async fn find_or_create_volume(
             path.display()
         ),
     }
-    let mut backends = qsfs_admin::policy::candidates(admin).await?;
-    let known = admin.client().backends().await?;
-    // The disks may be full of the files that are about to move in.
-    for (backend, known) in backends.iter_mut().zip(&known) {
-        backend.free_bytes = known.capacity_bytes;
-    }
-    let policy = roomiest_policy(RequiredSurvival::default(), 1, &backends)
-        .context("a volume needs two backends")?;
     let new = NewVolume {
         name,
-        geometry: Some(policy.geometry),
+        geometry: None,
         survive: None,
         settings: VolumeSettings::default(),
         kit: path.clone(),

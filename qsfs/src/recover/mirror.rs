@@ -5,7 +5,7 @@ use crate::exit::CommandError;
 use crate::output::{notice, print};
 use crate::scratch::TemporaryDir;
 use crate::{progress, units};
-use anyhow::{Context as _, bail};
+use anyhow::bail;
 use clap::Args;
 use qsfs_admin::{ClusterConnection, endpoints, policy};
 use qsfs_proto::ErrorKind;
@@ -20,7 +20,7 @@ use qsfs_volume::internal::VolumeImport;
 use qsfs_volume::kit::RecoveryKit;
 use qsfs_volume::space_check::reserve_bytes;
 use qsfs_zstor::id::{DatafileId, VolumeName};
-use qsfs_zstor::placement::{RequiredSurvival, room, roomiest_policy};
+use qsfs_zstor::internal::DiskShares;
 use qsfs_zstor::policy::{Geometry, Policy};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -268,19 +268,6 @@ async fn find_begun(
     Ok(begun)
 }
 
-/// Chooses as `qsfs init` does on a single machine, and as `qsfs volume create` does otherwise.
-async fn choose_policy(
-    admin: &ClusterConnection,
-    geometry: Option<Geometry>,
-) -> anyhow::Result<Policy> {
-    let backends = policy::candidates(admin).await?;
-    if geometry.is_none() && backends.iter().all(|one| one.node == backends[0].node) {
-        return roomiest_policy(RequiredSurvival::default(), 1, &backends)
-            .context("a volume needs two backends");
-    }
-    policy::choose_and_warn(admin, geometry, None, notice).await
-}
-
 /// Returns the policy with which so many bytes fit: the one with which the recovery has begun, or else a new one.
 async fn find_room(
     admin: &ClusterConnection,
@@ -294,7 +281,7 @@ async fn find_room(
         let unchanged = last.filter(|(before, _)| *before == count);
         let policy = match begun.or(unchanged.map(|(_, policy)| policy)) {
             Some(policy) => policy,
-            None => choose_policy(admin, wanted).await?,
+            None => policy::choose_and_warn(admin, wanted, None, notice).await?,
         };
         let Some(lack) = lack_of_room(admin, policy, bytes).await? else {
             return Ok(policy);
@@ -317,7 +304,7 @@ async fn lack_of_room(
     policy: Policy,
     bytes: u64,
 ) -> anyhow::Result<Option<String>> {
-    let room_bytes = room(&policy::candidates(admin).await?, policy);
+    let room_bytes = DiskShares::of(&policy, &policy::sized_backends(admin).await?).free_bytes();
     let usable_bytes = room_bytes.saturating_sub(reserve_bytes(room_bytes));
     Ok((bytes > usable_bytes).then(|| {
         format!(

@@ -191,7 +191,7 @@ fn findings(findings: &[Finding], room: usize) -> Vec<String> {
     lines
 }
 
-/// What the files survive, and the advice for a better policy. A sentence names its volume only if volumes differ.
+/// What the files survive, and the advice for policies and disks. A sentence names its volume only if volumes differ.
 fn sentences(volumes: &[VolumeStatus]) -> Vec<String> {
     let are_alike = volumes
         .iter()
@@ -201,8 +201,7 @@ fn sentences(volumes: &[VolumeStatus]) -> Vec<String> {
         false => format!("{}: {}", volume.name, volume.survives),
     });
     let survives = survives.take(if are_alike { 1 } else { usize::MAX });
-    let advice = volumes.iter().map(|volume| volume.advice.clone());
-    let texts = [survives.collect::<Vec<_>>(), advice.collect()].map(|mut texts| {
+    let texts = [survives.collect::<Vec<_>>(), status_text::advice(volumes)].map(|mut texts| {
         texts.retain(|text| !text.is_empty());
         limit(texts, SENTENCES_MAX)
     });

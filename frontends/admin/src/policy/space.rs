@@ -1,6 +1,6 @@
 //! Refuses a new policy with which the data of a volume would not fit on the backends.
 
-use super::candidates;
+use super::sized_backends;
 use crate::CommandError;
 use crate::connection::ClusterConnection;
 use crate::units;
@@ -8,7 +8,7 @@ use qsfs_proto::ErrorKind;
 use qsfs_proto::api::Volume;
 use qsfs_volume::space_check::reserve_bytes;
 use qsfs_zstor::id::{BackendId, DatafileId};
-use qsfs_zstor::placement::room;
+use qsfs_zstor::internal::{DiskShares, SizedBackend};
 use qsfs_zstor::policy::{Geometry, Policy};
 use std::collections::BTreeMap;
 
@@ -23,6 +23,10 @@ struct StoredData {
     shard_bytes: BTreeMap<BackendId, u64>,
 }
 
+fn room(backends: &[SizedBackend], policy: Policy) -> u64 {
+    DiskShares::of(&policy, backends).free_bytes()
+}
+
 /// Fails if the backends cannot store the volume with this policy, even after the volume's present shards are deleted.
 pub async fn check_space(
     connection: &ClusterConnection,
@@ -30,7 +34,7 @@ pub async fn check_space(
     policy: Policy,
 ) -> anyhow::Result<()> {
     let client = connection.client();
-    let mut backends = candidates(connection).await?;
+    let mut backends = sized_backends(connection).await?;
     let volumes = client.status().await?.volumes;
     let status = volumes
         .iter()
@@ -46,15 +50,12 @@ pub async fn check_space(
     }
     let stored = stored_data(connection, volume).await?;
     let facts = client.backend_facts().await?;
-    let known = client.backends().await?;
     for backend in &mut backends {
         let facts = facts.iter().find(|facts| facts.backend == backend.backend);
         backend.free_bytes += facts.map_or(0, |facts| facts.deleting_bytes);
         backend.free_bytes += stored.shard_bytes.get(&backend.backend).unwrap_or(&0);
         // The free space may have been measured before the newest shards were stored.
-        if let Some(known) = known.iter().find(|known| known.id == backend.backend) {
-            backend.free_bytes = backend.free_bytes.min(known.capacity_bytes);
-        }
+        backend.free_bytes = backend.free_bytes.min(backend.capacity_bytes);
     }
     let needed = stored.object_bytes + held_bytes + unpushed_bytes;
     let new_room = room(&backends, policy);

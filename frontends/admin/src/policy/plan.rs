@@ -1,0 +1,162 @@
+//! Says what a policy gives on the present disks, and what the change to it costs.
+
+use qsfs_proto::api::Volume;
+use qsfs_proto::status::Status;
+use qsfs_proto::units::{bytes, counted};
+use qsfs_zstor::internal::{DiskShares, SizedBackend};
+use qsfs_zstor::policy::Policy;
+use std::collections::BTreeSet;
+
+/// Says in one line what a policy survives on these backends, and what it stores.
+pub fn policy_summary(policy: &Policy, backends: &[SizedBackend]) -> String {
+    let locations = policy.survive_locations;
+    let nodes = policy.survive_nodes;
+    let disks = DiskShares::of(policy, backends).losable_disks().max(1);
+    // The loss of a location includes that of a node, and the loss of a node that of a disk.
+    let kinds = [
+        (locations, 0, "location"),
+        (nodes, locations, "node"),
+        (disks, locations.max(nodes), "disk"),
+    ];
+    let named = kinds
+        .into_iter()
+        .filter(|(count, implied, _)| count > implied);
+    format!(
+        "policy {}, survives the loss of {}; {:.2} bytes stored per byte",
+        policy.geometry,
+        Vec::from_iter(named.map(|(count, _, kind)| counted(count.into(), kind))).join(" or "),
+        policy.geometry.total() as f64 / policy.geometry.data() as f64
+    )
+}
+
+/// Returns the plan for giving a volume another policy.
+pub fn policy_plan(
+    volume: &Volume,
+    new: &Policy,
+    backends: &[SizedBackend],
+    status: &Status,
+) -> String {
+    let old = &volume.policy;
+    let [before, after] = [old, new].map(|policy| DiskShares::of(policy, backends));
+    let stored = status
+        .volumes
+        .iter()
+        .find(|one| one.name == volume.name.as_str());
+    let (plain_bytes, datafiles) = stored.map_or((0, 0), |stored| {
+        (
+            stored.bytes
+                + stored
+                    .retention
+                    .as_ref()
+                    .map_or(0, |retention| retention.held_bytes),
+            stored.datafiles,
+        )
+    });
+    let mut lines = vec![
+        format!("change volume {}", volume.name),
+        format!("from {}", policy_summary(old, backends)),
+        format!("to   {}", policy_summary(new, backends)),
+    ];
+    if new.survive_locations < old.survive_locations
+        || new.survive_nodes.max(new.survive_locations) < old.survive_nodes
+        || after.losable_disks() < before.losable_disks()
+    {
+        lines.push("warning: the volume will survive fewer losses than now".to_owned());
+    }
+    lines.push(match before.total_bytes() {
+        0 => format!("the disks will hold {} of data", bytes(after.total_bytes())),
+        now => format!(
+            "the disks will hold {} of data, and hold {} now",
+            bytes(after.total_bytes()),
+            bytes(now)
+        ),
+    });
+    let locations = status
+        .backends
+        .iter()
+        .filter(|one| one.shards > 0)
+        .map(|one| one.location.as_str());
+    let locations =
+        BTreeSet::from_iter(locations.chain(backends.iter().map(|one| one.location.as_str())));
+    if locations.len() > 1 {
+        let crossing = crossing_bytes(plain_bytes, (old, new), (&after, backends), status);
+        lines.push(format!(
+            "about {} will cross the internet for this change",
+            bytes(crossing)
+        ));
+        lines.push(local_reads(new, &after, status.quorum.voters));
+    } else {
+        lines.push("all disks are at one location, so neither this change nor a read there crosses the internet".to_owned());
+    }
+    if new.geometry != old.geometry {
+        lines.push(format!(
+            "the agents re-encode {} in {datafiles} datafiles in the background; `qsfs status` shows the progress",
+            bytes(plain_bytes)
+        ));
+        lines.push("if you keep your own copies of metadata backups, make a new one when re-encoding has finished".to_owned());
+    }
+    lines.join("\n")
+}
+
+/// Estimates the traffic between locations. It assumes that the volume is spread like all data of the cluster, because
+/// listing its records would take long.
+#[expect(
+    clippy::cast_possible_truncation,
+    reason = "it is an estimate, and the cast saturates"
+)]
+fn crossing_bytes(
+    plain_bytes: u64,
+    (old, new): (&Policy, &Policy),
+    (after, backends): (&DiskShares, &[SizedBackend]),
+    status: &Status,
+) -> u64 {
+    let used_at = |location: Option<&str>| {
+        let there = status
+            .backends
+            .iter()
+            .filter(|one| one.shards > 0 && location.is_none_or(|name| one.location == name));
+        there.map(|one| one.used_bytes as f64).sum::<f64>()
+    };
+    let data = old.geometry.data() as f64;
+    let total = old.geometry.total() as f64;
+    // The data may be compressed.
+    let shard_bytes = (plain_bytes as f64 / data).min(used_at(None) / total);
+    let shards = after.of_locations().into_iter().map(|(location, share)| {
+        let held = total * used_at(Some(location.as_str())) / used_at(None).max(1.0);
+        if old.geometry != new.geometry {
+            // Each agent that gets a new shard reads the whole datafile, from its own location as far as it can.
+            let nodes = BTreeSet::from_iter(
+                backends
+                    .iter()
+                    .filter(|one| one.location == *location)
+                    .map(|one| &one.node),
+            );
+            share.min(nodes.len() as f64) * (data - held).max(0.0)
+        } else if old != new {
+            (share - held).max(0.0)
+        } else {
+            0.0
+        }
+    });
+    (shards.sum::<f64>() * shard_bytes) as u64
+}
+
+/// Says which locations will have enough shards to read by themselves.
+fn local_reads(policy: &Policy, shares: &DiskShares, voters: u32) -> String {
+    let data = policy.geometry.data() as f64;
+    let all = shares.of_locations();
+    let enough = all.iter().filter(|(_, share)| **share > data - 0.01);
+    let enough = Vec::from_iter(enough.map(|(location, _)| location.as_str()));
+    let who = match enough.len() {
+        0 => return "no location will be able to read the files without the internet".to_owned(),
+        // Only here does the policy itself guarantee it.
+        _ if all.len() == policy.survive_locations as usize + 1 => {
+            "each location will have all data".to_owned()
+        }
+        _ => format!("{} will have most or all data", enough.join(" and ")),
+    };
+    match voters {
+        1 => format!("{who}, and can read that without the internet"),
+        _ => format!("{who}, but needs the internet to reach most metadata nodes"),
+    }
+}
