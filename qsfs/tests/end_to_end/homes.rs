@@ -15,6 +15,7 @@ mod set_up;
 mod settings;
 mod soak;
 mod takeover;
+mod uneven_disks;
 mod winner;
 mod wrong_clock;
 

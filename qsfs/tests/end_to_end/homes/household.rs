@@ -35,6 +35,8 @@ pub(super) enum HomeLayout {
     TwoWithOneKit,
     /// Like `Two`, with a third home that only stores shards.
     Three,
+    /// Like `Three`, with such sizes that a disk takes several shards of a stripe.
+    Uneven,
 }
 
 pub(super) struct Household {
@@ -63,13 +65,23 @@ impl Household {
             return None;
         }
         let network = LabNetwork::new(&"metro".parse().unwrap(), AddressPlan::Ipv4);
-        let count = if layout == HomeLayout::Three { 3 } else { 2 };
+        let (count, policy) = match layout {
+            HomeLayout::Two | HomeLayout::TwoWithOneKit => (2, "2+2"),
+            HomeLayout::Three => (3, "4+2"),
+            HomeLayout::Uneven => (3, "3+2"),
+        };
         let mut machines = Vec::new();
         let mut token = String::new();
         for &home in &LabHost::SITES[..count] {
             let name = home.name();
             let line = match home {
                 Ams => INIT.to_owned(),
+                Par if layout == HomeLayout::Uneven => join(&token, name)
+                    .replace("a=1GiB", "a=1920MiB")
+                    .replace("b=1GiB", "b=128MiB"),
+                _ if layout == HomeLayout::Uneven => {
+                    format!("join {token} --location {name} --disk @/a=768MiB --disk @/b=256MiB")
+                }
                 Par if layout != HomeLayout::TwoWithOneKit => join(&token, name),
                 _ => format!("join {token} --location {name} --disk @/a=1GiB --disk @/b=1GiB"),
             };
@@ -78,7 +90,6 @@ impl Household {
             token = network.on(home, || machine.set_up_server(&line));
             machines.push(machine);
         }
-        let policy = if count == 3 { "4+2" } else { "2+2" };
         network.on(Ams, || follow_advice(&machines[0], policy));
         let household = Self {
             machines,

@@ -122,8 +122,11 @@ impl HomesSoak {
         };
         // A state in the middle of a tail cannot be asked for, and the tail leaves out data that was committed first.
         let within_tail = || {
+            // Of stripes below policy, some may survive by chance. The extraction then goes on beyond the tail.
+            let goes_on = printed.contains("later changes were used")
+                && self.history.has_kept_photos(&found, oldest, &self.photos);
             let has_it = printed.contains("unpushed changes")
-                && self.history.lacks_only_later_photos(&found, oldest)
+                && (goes_on || self.history.lacks_only_later_photos(&found, oldest))
                 && earlier(self.promised).is_some();
             has_it.then_some(oldest)
         };
@@ -333,4 +336,9 @@ fn the_disks_of_two_homes_never_give_an_older_state() {
 #[test]
 fn the_disks_of_three_homes_never_give_an_older_state() {
     soak(HomeLayout::Three);
+}
+
+#[test]
+fn the_disks_of_uneven_homes_never_give_an_older_state() {
+    soak(HomeLayout::Uneven);
 }

@@ -47,6 +47,17 @@ impl AlbumHistory {
         (found.incomplete == 0 && push >= oldest).then_some(push)
     }
 
+    /// Whether an extraction has all photos of this push that are still among the `present` ones.
+    pub(super) fn has_kept_photos(
+        &self,
+        found: &FoundPhotos,
+        push: usize,
+        present: &BTreeSet<u64>,
+    ) -> bool {
+        let mut states = self.states.iter().filter(|(_, other)| **other == push);
+        states.any(|(photos, _)| (photos & present).is_subset(&found.complete))
+    }
+
     /// Whether an extraction is a state from push `oldest` on, and only photos that were added later are incomplete.
     pub(super) fn lacks_only_later_photos(&self, found: &FoundPhotos, oldest: usize) -> bool {
         let mut later = self
