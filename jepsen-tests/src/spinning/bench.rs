@@ -38,6 +38,8 @@ pub enum DiskBenchRow {
     Rebuild,
     /// Re-encode the file from 4+2 to 3+3
     Reencode,
+    /// Write and read the file at 8+4, with two shards on each disk
+    Shared,
 }
 
 /// What to measure with.
@@ -53,6 +55,16 @@ pub struct DiskBenchOptions {
     pub slowdown: f64,
     /// The measurements.
     pub rows: Vec<DiskBenchRow>,
+}
+
+/// The script that writes a file into a volume, until it is on the disks.
+fn write(from: &str, to: &str) -> String {
+    format!(r#"dd if={from} of={to}/file bs=1M; "$0" sync {to}"#)
+}
+
+/// The script that reads it back from the disks.
+fn read(from: &str, to: &str) -> String {
+    format!(r#""$0" cache evict {to} --all; cmp {from} {to}/file"#)
 }
 
 /// What all disks have done during some work.
@@ -246,8 +258,6 @@ impl DiskBench<'_> {
     fn transfers(&mut self, cluster: &SpinningCluster) {
         let disks = &cluster.disks;
         let bytes = self.file_bytes;
-        let write = |from, to| format!(r#"dd if={from} of={to}/file bs=1M; "$0" sync {to}"#);
-        let read = |from, to| format!(r#""$0" cache evict {to} --all; cmp {from} {to}/file"#);
         let [writing, reading] = [Yardstick::Writing, Yardstick::Reading];
         let script = write("whole", "a");
         self.measure_scripts("push | QSFS", writing, 1.5 * bytes, disks, &[&script]);
@@ -261,6 +271,30 @@ impl DiskBench<'_> {
             let [b, c] = ["b", "c"].map(|name| read("half", name));
             self.measure_scripts("two reads | QSFS", reading, bytes, disks, &[&b, &c]);
         }
+    }
+
+    fn shared_disks(&mut self, cluster: &mut SpinningCluster) {
+        cluster.mount_new_volume_with("d", "--policy 8+4 --survive location=1");
+        self.measure(&cluster.disks, || {
+            self.run(&[r#"echo >d/first; "$0" sync d"#])
+        });
+        let bytes = self.file_bytes;
+        let title = "push, two shards on a disk | QSFS";
+        self.measure_scripts(
+            title,
+            Yardstick::Writing,
+            1.5 * bytes,
+            &cluster.disks,
+            &[&write("whole", "d")],
+        );
+        let title = "read, two shards on a disk | QSFS";
+        self.measure_scripts(
+            title,
+            Yardstick::Reading,
+            bytes,
+            &cluster.disks,
+            &[&read("whole", "d")],
+        );
     }
 
     /// A repair reads and writes, so it has a line for each.
@@ -334,5 +368,8 @@ pub fn bench_disks(options: &DiskBenchOptions) -> anyhow::Result<()> {
     });
     bench.transfers(&cluster);
     bench.repairs(&mut cluster);
+    if bench.wants(DiskBenchRow::Shared) {
+        bench.shared_disks(&mut cluster);
+    }
     Ok(())
 }

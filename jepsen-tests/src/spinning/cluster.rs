@@ -103,10 +103,13 @@ impl SpinningCluster {
 
     /// Creates a volume of 4+2 shards, and mounts it at `~/NAME`. Its kit is `~/NAME.kit`.
     pub fn mount_new_volume(&mut self, name: &str) {
-        self.qsfs(&format!(
-            "volume create {name} --policy 4+2 --kit ~/{name}.kit"
-        ))
-        .ok();
+        self.mount_new_volume_with(name, "--policy 4+2");
+    }
+
+    /// The same with these options for its policy.
+    pub fn mount_new_volume_with(&mut self, name: &str, policy: &str) {
+        self.qsfs(&format!("volume create {name} {policy} --kit ~/{name}.kit"))
+            .ok();
         let dir = self.base().join(name);
         std::fs::create_dir(&dir).expect("a mount point can be made");
         let line = format!(
