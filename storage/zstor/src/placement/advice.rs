@@ -53,13 +53,13 @@ pub fn advised_policy(
     choices.retain(holding(&choices, ABOUT_AS_MUCH));
     let rank = |one: &&DiskShares| {
         let geometry = one.policy.geometry;
-        // Spare space at a large location could hold ever more copies, but each may have to be uploaded. So more parity
-        // than data is spent only to survive a second disk.
+        // Spare space at a large location could hold ever more copies. More parity than data is spent only to survive a
+        // second disk, and only if it need not be uploaded.
         let is_lean = geometry.parity() <= geometry.data();
-        let disks = if is_lean {
-            one.losable_disks()
-        } else {
-            one.losable_disks().min(2)
+        let disks = match one.uploads() {
+            _ if is_lean => one.losable_disks(),
+            Some((_, ..=1.01)) => one.losable_disks().min(2),
+            _ => 1,
         };
         (
             disks,
@@ -84,6 +84,16 @@ pub struct WantedDisk {
 }
 
 impl DiskShares {
+    /// The location of the oldest disk, which is where most owners write, and the bytes that leave it per byte of data.
+    pub fn uploads(&self) -> Option<(&LocationName, f64)> {
+        let first = &self.disks.iter().min_by_key(|disk| disk.disk)?.location;
+        let geometry = self.policy.geometry;
+        Some((
+            first,
+            (geometry.total() as f64 - self.of_locations()[first]) / geometry.data() as f64,
+        ))
+    }
+
     /// Whether the stripes of empty disks survive the loss of two of them until the volume is at least half full.
     fn mostly_survives_two_disks(&self) -> bool {
         self.for_stripe(1).is_some_and(|first| {

@@ -7,7 +7,7 @@ use crate::id::BackendId;
 use crate::policy::{Geometry, Policy};
 
 /// What a stripe lacks that was placed as if no backends shared a disk.
-pub(super) const SHARES_A_DISK: &str = "the stripe does not survive the loss of a disk that several backends share, \
+const SHARES_A_DISK: &str = "the stripe does not survive the loss of a disk that several backends share, \
      because the other disks are too few, full or down";
 
 /// Chooses backends for the `k + m` shards of a stripe, and takes the candidates for separate disks of one size.

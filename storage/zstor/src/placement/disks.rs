@@ -22,6 +22,16 @@ pub struct SizedBackend {
 }
 
 impl SizedBackend {
+    /// Lowers the capacity to what the filesystem offers. A twentieth is ignored, because deleted shards take that much
+    /// for a while.
+    #[must_use]
+    pub fn within(mut self, offered_bytes: u64) -> Self {
+        if offered_bytes < self.capacity_bytes - self.capacity_bytes / 20 {
+            self.capacity_bytes = offered_bytes;
+        }
+        self
+    }
+
     /// The failure domains, with the disk in place of the backend.
     pub fn site(&self) -> Site {
         Site {

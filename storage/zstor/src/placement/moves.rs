@@ -1,6 +1,6 @@
 //! Chooses the shards to move so that a stripe returns to its policy.
 
-use super::choose::{SHARES_A_DISK, keep_or_none, missing, tree_with, unplaceable};
+use super::choose::{keep_or_none, missing, tree_with, unplaceable};
 use super::disks::{self, SizedBackend};
 use super::tree::{Rules, Thresholds, Tree};
 use super::{Candidate, Unplaceable};
@@ -47,30 +47,32 @@ pub fn repair(
     current: &[Option<BackendId>],
     candidates: &[SizedBackend],
 ) -> Result<Moves, Unplaceable> {
-    let current = keep_or_none(geometry, current)?;
-    repair_on_disks(policy, geometry, shard_bytes, &current, candidates).or_else(|unplaceable| {
-        let separate = disks::separate(candidates).ok_or(unplaceable)?;
-        Ok(Moves {
-            full_policy: false,
-            missing: SHARES_A_DISK.to_owned(),
-            ..repair_on_disks(policy, geometry, shard_bytes, &current, &separate)?
-        })
-    })
-}
-
-fn repair_on_disks(
-    policy: &Policy,
-    geometry: Geometry,
-    shard_bytes: u64,
-    current: &[Option<BackendId>],
-    candidates: &[SizedBackend],
-) -> Result<Moves, Unplaceable> {
+    let current = &keep_or_none(geometry, current)?;
     let (mut tree, places) = tree_with(geometry, shard_bytes, candidates, current)?;
     let mut rules = tree
         .adopt_rules(policy, geometry, geometry.total())
         .ok_or_else(|| unplaceable(geometry, shard_bytes, candidates, &tree, current))?;
     tree.follow_shares(policy, geometry, candidates, &mut rules);
-    let kept = most_kept(&tree, &rules, &places);
+    let mut kept = most_kept(&tree, &rules, &places);
+    // Of two shards on one disk, the one on the fuller backend leaves.
+    let free_bytes = |shard: usize| {
+        candidates
+            .iter()
+            .find(|one| Some(one.backend) == current[shard])
+            .map(|one| one.free_bytes)
+    };
+    for leaving in 0..kept.len() {
+        let is_fuller = |other: &usize| {
+            kept[*other]
+                && places[*other] == places[leaving]
+                && free_bytes(*other) < free_bytes(leaving)
+        };
+        if !kept[leaving]
+            && let Some(other) = (0..kept.len()).find(is_fuller)
+        {
+            kept.swap(leaving, other);
+        }
+    }
     let (shards, targets) = place_rest(tree.clone(), &rules, &places, &kept);
     Ok(Moves {
         moves: shards
