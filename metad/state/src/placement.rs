@@ -77,7 +77,11 @@ impl SiteMap {
         volumes: &[Volume],
     ) -> Result<(), BackendNeeded> {
         let all = self.in_service();
-        let left = Vec::from_iter(all.iter().filter(|one| one.backend != leaving).cloned());
+        let mut left = Vec::from_iter(all.iter().filter(|one| one.backend != leaving).cloned());
+        // The backends of a single disk count as separate again.
+        if left.iter().all(|one| one.disk == left[0].disk) {
+            left.iter_mut().for_each(|one| one.disk = one.backend);
+        }
         let others = Vec::from_iter(self.backends().filter(|one| one.id != leaving).cloned());
         for Volume { name, policy, .. } in volumes
             .iter()

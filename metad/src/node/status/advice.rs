@@ -4,7 +4,8 @@ use super::layout::any;
 use crate::placement::{SiteMap, possible_survival};
 use qsfs_proto::api::{Intent, Verdict, Volume};
 use qsfs_proto::units;
-use qsfs_zstor::internal::{DiskShares, advised_policy};
+use qsfs_zstor::internal::{DiskShares, SizedBackend, advised_policy};
+use qsfs_zstor::placement::RequiredSurvival;
 use qsfs_zstor::policy::Policy;
 
 /// Another policy is worth re-encoding a volume if it holds this much more.
@@ -14,6 +15,11 @@ const WORTHWHILE_PERCENT: u64 = 10;
 #[derive(Debug)]
 pub(super) struct PolicyAdvice {
     policy: Policy,
+    /// The data that the disks hold with it.
+    pub(super) room_bytes: u64,
+    pub(super) gains_location: bool,
+    /// Whether it is advised only because disks are lost.
+    assumes_loss: bool,
     reason: String,
 }
 
@@ -22,36 +28,47 @@ fn bytes_per_byte(policy: Policy) -> f64 {
 }
 
 impl PolicyAdvice {
-    pub(super) fn find(old: Policy, sites: &SiteMap) -> Option<Self> {
+    /// Returns the better policies, the safer one first. The stored data survives the loss of `disks` disks.
+    pub(super) fn find(old: Policy, disks: u32, sites: &SiteMap) -> Vec<Self> {
         let backends = sites.in_service();
-        let before = DiskShares::of(&old, &backends);
+        let has_lost = sites
+            .backends()
+            .any(|one| one.intent == Intent::Serve && one.verdict == Verdict::Lost);
         let with_location = Policy {
             survive_locations: old.survive_locations.max(1),
             ..old
         };
-        let survive = possible_survival(&with_location, &backends);
+        let mut losses =
+            Vec::from([with_location, old].map(|policy| possible_survival(&policy, &backends)));
+        losses.dedup();
+        losses
+            .into_iter()
+            .filter_map(|survive| Self::surviving(survive, (old, disks), &backends, has_lost))
+            .collect()
+    }
+
+    fn surviving(
+        survive: RequiredSurvival,
+        (old, disks): (Policy, u32),
+        backends: &[SizedBackend],
+        has_lost: bool,
+    ) -> Option<Self> {
+        let before = DiskShares::of(&old, backends);
+        let disks_before = before.losable_disks().max(disks);
         let gains_location = survive.locations > old.survive_locations;
-        // A lost disk usually returns or is replaced. It is gone once it is retired.
-        if !gains_location
-            && sites
-                .backends()
-                .any(|one| one.intent == Intent::Serve && one.verdict == Verdict::Lost)
-        {
-            return None;
-        }
         // Where disks are the only loss that a policy survives, the advice gives up none of them.
         let disks_min = match (survive.locations, survive.nodes) {
-            (0, 0) => before.losable_disks(),
+            (0, 0) => disks_before,
             _ => 1,
         };
-        let policy = advised_policy(survive, disks_min, &backends)?;
-        let after = DiskShares::of(&policy, &backends);
+        let policy = advised_policy(survive, disks_min, backends)?;
+        let after = DiskShares::of(&policy, backends);
         let [old_bytes, new_bytes] = [&before, &after].map(DiskShares::total_bytes);
         let [old_size, new_size] = [old_bytes, new_bytes].map(units::bytes);
         let mut reason = if gains_location {
             format!("can survive the loss of a whole location, with room for {new_size}")
         } else if old_bytes == 0 {
-            format!("cannot meet its policy on these disks. Another policy has room for {new_size}")
+            format!("cannot meet its policy. Another policy has room for {new_size}")
         } else if new_bytes >= old_bytes.saturating_add(old_bytes / 100 * WORTHWHILE_PERCENT) {
             format!("can hold {new_size} instead of {old_size}")
         } else {
@@ -60,24 +77,95 @@ impl PolicyAdvice {
         reason += &format!(" at {:.2} bytes stored per byte", bytes_per_byte(policy));
         if survive.locations < old.survive_locations || survive.nodes < old.survive_nodes {
             reason += ", but survives fewer losses";
-        } else if after.losable_disks() < before.losable_disks() {
+        } else if after.losable_disks() < disks_before {
             let disks = any(after.losable_disks(), "disk");
             reason += &format!(
                 ", but then survives the loss of {disks} instead of {}",
-                before.losable_disks()
+                disks_before
             );
         }
-        Some(Self { policy, reason })
+        Some(Self {
+            policy,
+            room_bytes: new_bytes,
+            gains_location,
+            assumes_loss: has_lost && !gains_location,
+            reason,
+        })
     }
 
     /// `has_retention` decides who may change the policy.
     pub(super) fn text(&self, volume: &Volume, has_retention: bool) -> String {
         let admin = if has_retention { "--local-admin " } else { "" };
+        let start = match self.assumes_loss {
+            true => "If the lost disks neither return nor are replaced, volume",
+            false => "Volume",
+        };
         let name = &volume.name;
         format!(
-            "Volume {name} {}: `qsfs {admin}volume set {name} {} --apply`",
+            "{start} {name} {}: `qsfs {admin}volume set {name} {} --apply`",
             self.reason,
             self.policy.as_options()
         )
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![expect(clippy::unwrap_used, reason = "tests")]
+    use super::*;
+    use qsfs_metad_state::testing::MemoryCluster;
+    use qsfs_proto::api::Backend;
+    use qsfs_zstor::id::BackendId;
+
+    /// The advice for disks with these sizes. A slash separates homes, and `x` marks a lost disk.
+    fn advised(geometry: &str, locations: u32, layout: &str) -> Vec<String> {
+        let sample = MemoryCluster::new().state().backends().unwrap().remove(0);
+        let mut backends = Vec::new();
+        for (home, sizes) in layout.split('/').enumerate() {
+            for size in sizes.split_whitespace() {
+                backends.push(Backend {
+                    id: BackendId(backends.len() as u64),
+                    location: format!("home{home}").parse().unwrap(),
+                    capacity_bytes: size.trim_end_matches('x').parse::<u64>().unwrap() << 40,
+                    verdict: if size.ends_with('x') {
+                        Verdict::Lost
+                    } else {
+                        Verdict::Up
+                    },
+                    ..sample.clone()
+                });
+            }
+        }
+        let old = RequiredSurvival {
+            locations,
+            nodes: 0,
+        }
+        .with(geometry.parse().unwrap());
+        let brief = |one: &PolicyAdvice| {
+            format!(
+                "{} for {}",
+                one.policy.geometry, one.policy.survive_locations
+            )
+        };
+        PolicyAdvice::find(old, 0, &SiteMap::new(backends))
+            .iter()
+            .map(brief)
+            .collect()
+    }
+
+    #[test]
+    fn a_policy_is_advised_if_it_gains_a_tenth_or_a_location() {
+        assert_eq!(advised("1+1", 0, "4 4 4 4"), ["3+1 for 0"]);
+        assert_eq!(advised("1+1", 1, "8 / 8 / 4"), ["3+2 for 1"]);
+        assert_eq!(advised("1+1", 0, "4 4 4 4 / 1"), ["1+2 for 1", "3+1 for 0"]);
+        assert!(advised("1+1", 1, "8 / 8 / 1").is_empty());
+        assert!(advised("4+2", 0, "4 4 4 4 4 4").is_empty());
+    }
+
+    /// The advice waited for the retirement of a dead disk, which waited for rebuilds that the policy did not allow.
+    #[test]
+    fn a_policy_that_needs_a_lost_disk_gets_a_successor() {
+        assert_eq!(advised("3+2", 0, "8 8 4x"), ["1+1 for 0"]);
+        assert_eq!(advised("4+2", 1, "4 4 / 4 4 / 4x 4x"), ["2+2 for 1"]);
     }
 }

@@ -8,7 +8,7 @@ use qsfs_proto::internal::{VolumeCapacity, expected_shares};
 use qsfs_proto::status::{Finding, FindingKind, StatusVerdict, VolumeStatus};
 use qsfs_proto::units;
 use qsfs_zstor::id::BackendId;
-use qsfs_zstor::internal::{DiskShares, WantedDisk};
+use qsfs_zstor::internal::{DiskShares, WantedDisk, check_placeable};
 use qsfs_zstor::placement::capacity_per_shard;
 use qsfs_zstor::policy::Policy;
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,17 +26,18 @@ fn least_room_bytes(total_bytes: u64) -> u64 {
 pub(super) struct ClusterCapacity<'a> {
     sites: &'a SiteMap,
     free: BTreeMap<BackendId, u64>,
+    facts: &'a BTreeMap<BackendId, BackendFacts>,
     /// The bytes of all shards.
     pub(super) stored_bytes: u64,
     /// Many volumes may have the same policy, and the search for a better one tries every geometry.
-    advice: BTreeMap<String, Option<PolicyAdvice>>,
+    advice: BTreeMap<(String, u32), Vec<PolicyAdvice>>,
 }
 
 impl<'a> ClusterCapacity<'a> {
     pub(super) fn new(
         sites: &'a SiteMap,
         backends: &[(Backend, BackendLoad)],
-        facts: &BTreeMap<BackendId, BackendFacts>,
+        facts: &'a BTreeMap<BackendId, BackendFacts>,
     ) -> Self {
         let free = |(backend, load): &(Backend, BackendLoad)| {
             let reported = facts.get(&backend.id).filter(|facts| facts.healthy);
@@ -48,6 +49,7 @@ impl<'a> ClusterCapacity<'a> {
         };
         Self {
             sites,
+            facts,
             free: backends.iter().map(free).collect(),
             stored_bytes: backends.iter().map(|(_, load)| load.bytes).sum(),
             advice: BTreeMap::new(),
@@ -58,6 +60,17 @@ impl<'a> ClusterCapacity<'a> {
         let backends = Vec::from_iter(self.sites.backends());
         expected_shares(policy, &backends, |backend| {
             self.sites.sized(backend, self.free[&backend.id])
+        })
+    }
+
+    /// The model without the space that other files take from the backends.
+    fn beside_other_files(&self, policy: &Policy) -> DiskShares {
+        expected_shares(policy, &Vec::from_iter(self.sites.backends()), |backend| {
+            let sized = self.sites.sized(backend, 0);
+            match self.facts.get(&backend.id).filter(|facts| facts.healthy) {
+                Some(facts) => sized.within(facts.used_bytes.saturating_add(facts.free_bytes)),
+                None => sized,
+            }
         })
     }
 
@@ -75,28 +88,53 @@ impl<'a> ClusterCapacity<'a> {
         status: &mut VolumeStatus,
     ) -> Option<Finding> {
         let policy = volume.policy;
+        let disks = status.loss_budget.backends;
         let advice = self
             .advice
-            .entry(policy.as_options())
-            .or_insert_with(|| PolicyAdvice::find(policy, self.sites));
-        if let Some(advice) = advice {
+            .entry((policy.as_options(), disks))
+            .or_insert_with(|| PolicyAdvice::find(policy, disks, self.sites));
+        let data = policy.geometry.data() as u64;
+        // Only the records know the compressed size, and this is at least as much.
+        let stored_bytes = status
+            .bytes
+            .min(self.stored_bytes / policy.geometry.total() as u64 * data);
+        if let Some(advice) = advice
+            .iter()
+            .find(|advice| advice.room_bytes >= stored_bytes)
+        {
             status.advice = advice.text(volume, status.retention.is_some());
         }
+        let too_small = advice
+            .iter()
+            .find(|advice| advice.gains_location && advice.room_bytes < stored_bytes);
+        let too_small = too_small.map(|advice| {
+            format!(
+                "To survive the loss of a location, volume {} needs at least {} more outside of the largest one.",
+                volume.name,
+                units::bytes(stored_bytes - advice.room_bytes)
+            )
+        });
         let shares = self.shares(&policy);
-        let total_bytes = Some(shares.total_bytes()).filter(|bytes| *bytes > 0)?;
-        let data = policy.geometry.data() as u64;
+        let present = self.beside_other_files(&policy);
+        let total_bytes = Some(present.total_bytes()).filter(|bytes| *bytes > 0)?;
         let mut free_bytes = shares.free_bytes();
         if status.below_policy > 0 && status.to_reencode == 0 {
             // Data below policy will need its share of the free space.
-            let stored_bytes = self.stored_bytes / policy.geometry.total() as u64 * data;
-            free_bytes = free_bytes.min(total_bytes.saturating_sub(stored_bytes.min(status.bytes)));
+            free_bytes = free_bytes.min(total_bytes.saturating_sub(stored_bytes));
         }
+        let to_add =
+            disks_to_add(&policy, &present).map(|text| match total_bytes < shares.total_bytes() {
+                true => format!("{text} Removing other files from the disks helps too."),
+                false => text,
+            });
         status.capacity = Some(VolumeCapacity {
             total_bytes,
             free_bytes,
-            unusable_bytes: shares.unusable_bytes(),
-            advice: disks_to_add(&policy, &shares).unwrap_or_default(),
+            unusable_bytes: present.unusable_bytes(),
+            advice: too_small.or(to_add).unwrap_or_default(),
         });
+        // If the policy needs a lost disk, other findings ask for that one.
+        check_placeable(&policy, &self.sites.in_service()).ok()?;
         let least_bytes = least_room_bytes(total_bytes);
         let free = Vec::from_iter(
             self.sites

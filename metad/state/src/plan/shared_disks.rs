@@ -8,7 +8,7 @@ use crate::placement::SiteMap;
 use crate::state::command::Command;
 use qsfs_types::api::{Backend, Intent};
 use qsfs_zstor::id::BackendId;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Returns the command that stores what the reports show, unless that is stored already.
 pub(super) fn update(sites: &SiteMap, facts: &Facts) -> Option<Command> {
@@ -27,13 +27,15 @@ pub(super) fn update(sites: &SiteMap, facts: &Facts) -> Option<Command> {
             by_name.entry(name).or_default().push(backend);
         }
     }
-    let known = backends
-        .iter()
-        .filter(|backend| reported(backend).is_some())
-        .count();
+    let serving = || {
+        backends
+            .iter()
+            .filter(|backend| backend.intent == Intent::Serve)
+    };
     // On a single disk, two backends are the best protection that there is.
-    let is_single = by_name.values().all(|all| all.len() == known);
-    if is_single && known < backends.len() {
+    let is_single =
+        BTreeSet::from_iter(serving().filter_map(|backend| reported(backend))).len() <= 1;
+    if is_single && serving().any(|backend| reported(backend).is_none()) {
         return None;
     }
     // A disk that several agents share belongs to a trial on one machine, whose locations are pretended too.

@@ -133,7 +133,10 @@ pub(super) fn keeps_tolerance(
             .filter(|s| sites.disk_of(s.backend) == sites.disk_of(id))
             .count()
     };
-    if shards_on(to) >= shards_on(from).max(limits.map_or(0, |limits| limits.shards_max)) {
+    let stays_on_disk = sites.disk_of(to) == sites.disk_of(from);
+    if !stays_on_disk
+        && shards_on(to) >= shards_on(from).max(limits.map_or(0, |limits| limits.shards_max))
+    {
         return false;
     }
     let mut moved = record.clone();

@@ -421,9 +421,11 @@ fn copies_on_one_disk_are_below_policy_until_they_are_spread() {
     // An agent that starts does not know its disks yet.
     layout.disk_names.remove(&1);
     layout.settle();
-    assert_eq!(
-        (layout.moves, layout.losable_disks(), layout.df()),
-        (16, 1, 3 * UNIT)
+    assert_eq!((layout.losable_disks(), layout.df()), (1, 3 * UNIT));
+    let [first, second] = [1, 2].map(|id| layout.sized(BackendId(id)).free_bytes);
+    assert!(
+        first.abs_diff(second) < UNIT / 4,
+        "one backend of the first disk would be full early"
     );
 }
 
