@@ -743,6 +743,29 @@ impl Backends {
         )
     }
 
+    /// Estimates the room for data that stopgaps take, and give back when it is needed. The shards that they replace
+    /// wait for deletion on the lost backends.
+    pub(crate) fn stopgap_room(&self, policy: &Policy) -> u64 {
+        let deleting = self.deleting.read();
+        let known = self.known.read();
+        let serving = known
+            .values()
+            .map(|known| &known.backend)
+            .filter(|one| one.intent == Intent::Serve);
+        let (lost, others): (Vec<_>, Vec<_>) =
+            serving.partition(|one| one.verdict == Verdict::Lost);
+        let replaced_bytes: u64 = lost
+            .iter()
+            .filter_map(|one| deleting.bytes.get(&one.id))
+            .sum();
+        let others = Vec::from_iter(others.iter().map(|one| one.sized(self.disk_of(one.id), 0)));
+        // A rebuild that restores the policy is no stopgap.
+        match replaced_bytes > 0 && DiskShares::of(policy, &others).total_bytes() == 0 {
+            true => replaced_bytes / policy.geometry.total() as u64 * policy.geometry.data() as u64,
+            false => 0,
+        }
+    }
+
     /// Reduces the known free space of a backend by bytes that were just stored there.
     pub fn note_stored(&self, id: BackendId, bytes: u64) {
         self.limited.lock().add_stored(bytes);

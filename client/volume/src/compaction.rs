@@ -324,7 +324,11 @@ impl Compaction {
         let store = &self.volume_store;
         let mut chosen = match store.space().filter(|_| store.is_retained()) {
             // The copies would be less safe than their sources, which the cluster must then keep as well.
-            _ if pressure != Pressure::ShortOfSpace && store.is_any_location_absent() => Vec::new(),
+            _ if pressure != Pressure::ShortOfSpace
+                && (store.is_any_location_absent() || store.is_beyond_policy()) =>
+            {
+                Vec::new()
+            }
             Some(space) => choose_retained(
                 &uses,
                 datafile_bytes,
@@ -413,11 +417,10 @@ impl Compaction {
     }
 
     fn pressure(&self) -> Pressure {
-        // `df` counts dead data as free. But without any room, the copies would survive less than their originals.
-        let safe = self.volume_store.space_at_policy(0);
-        let is_policy_short = safe.is_some_and(|safe| safe.left_bytes > 0 && safe.is_nearly_full());
         match self.volume_store.space() {
-            Some(space) if space.is_nearly_full() || is_policy_short => Pressure::ShortOfSpace,
+            Some(space) if space.is_nearly_full() || self.volume_store.needs_dead_space() => {
+                Pressure::ShortOfSpace
+            }
             Some(space) if !space.is_low() && self.is_written_to() => Pressure::Writing,
             _ => Pressure::AtRest,
         }

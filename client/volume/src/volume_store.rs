@@ -161,7 +161,7 @@ impl VolumeStore {
         let unused_bytes = total_bytes.saturating_sub(stored_bytes.saturating_sub(dead_bytes));
         let left_bytes = shares
             .free_bytes()
-            .saturating_add(dead_bytes)
+            .saturating_add(dead_bytes + self.backends.stopgap_room(&policy))
             .min(unused_bytes);
         let reserve_bytes = VolumeSpace {
             total_bytes,
@@ -174,10 +174,28 @@ impl VolumeStore {
         })
     }
 
+    /// Whether the room at full policy is used up, and freeing dead data would make all data fit. If it would not, or
+    /// while a location is absent, the copies of compaction would stay less safe than their originals.
+    pub(crate) fn needs_dead_space(&self) -> bool {
+        self.space_at_policy(0)
+            .is_some_and(VolumeSpace::is_nearly_full)
+            && !self.is_any_location_absent()
+            && !self.is_beyond_policy()
+    }
+
+    /// Whether no room would be left at full policy even without the dead data.
+    pub(crate) fn is_beyond_policy(&self) -> bool {
+        self.space()
+            .is_some_and(|accepted| self.offered_bytes(accepted) == 0)
+    }
+
     /// Returns what `df` offers, apart from the quota. `accepted` is [`Self::space`].
     fn offered_bytes(&self, accepted: VolumeSpace) -> u64 {
         let (deleting_bytes, mut dead_bytes) = self.returning_parts();
-        let soon_bytes = accepted.left_bytes.saturating_add(deleting_bytes);
+        let policy = *self.policy.lock();
+        let soon_bytes = accepted
+            .left_bytes
+            .saturating_add(deleting_bytes + self.backends.stopgap_room(&policy));
         let most = soon_bytes.saturating_add(dead_bytes);
         // Scheduled snapshots are removed only when writes are about to fail, which may be long after the policy has.
         if let Some((safe, contents)) = self.space_at_policy(0).zip(self.contents.get())

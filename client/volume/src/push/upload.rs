@@ -403,7 +403,9 @@ impl Attempt<'_> {
             {
                 let mut backends = answer.backends;
                 if self.upload.has_names_geometry() {
-                    backends = self.with_margin(backends, &(&without | unfit));
+                    backends = self
+                        .with_margin(backends, answer.full_policy, &(&without | unfit))
+                        .await?;
                 }
                 let full_policy = answer.full_policy;
                 let missing = answer.missing;
@@ -446,23 +448,31 @@ impl Attempt<'_> {
     }
 
     /// Turns the backends that metad has chosen for contents into those of a journal or a checkpoint.
-    fn with_margin(&self, chosen: Vec<BackendId>, without: &BTreeSet<BackendId>) -> Vec<BackendId> {
+    async fn with_margin(
+        &self,
+        chosen: Vec<BackendId>,
+        full_policy: bool,
+        without: &BTreeSet<BackendId>,
+    ) -> Result<Vec<BackendId>, MetadError> {
         let backends = self.route.backends;
         let shard_bytes = self.upload.stripe.layout().stored_shard_bytes();
+        let mut first = &chosen[..];
         // Names are spread as far as possible, even where contents share a disk to fill it.
-        let disks = BTreeSet::from_iter(chosen.iter().map(|id| backends.disk_of(*id)));
-        let first = if disks.len() == chosen.len() {
-            &chosen[..]
-        } else {
-            &[]
-        };
-        place_names(
+        if full_policy
+            && BTreeSet::from_iter(chosen.iter().map(|id| backends.disk_of(*id))).len()
+                < chosen.len()
+        {
+            // metad may have left out a backend because it has just gone down.
+            backends.refresh(Duration::from_secs(1)).await?;
+            first = &[];
+        }
+        let placed = place_names(
             &self.upload.conditions.policy,
             shard_bytes,
             &backends.sized_candidates(without),
             first,
-        )
-        .unwrap_or_else(|| chosen.repeat(self.upload.geometry().total() / chosen.len()))
+        );
+        Ok(placed.unwrap_or_else(|| chosen.repeat(self.upload.geometry().total() / chosen.len())))
     }
 
     /// Stores the pieces that these backends do not have yet. Returns the shards that failed.
