@@ -5,6 +5,7 @@
 
 pub(crate) mod change;
 pub(crate) mod quiet;
+mod survival;
 
 use crate::AgentError;
 use crate::backends::local_socket;

@@ -238,18 +238,19 @@ async fn drain(
         [] => String::new(),
         volumes => format!("{}\n", holds_tails(id, volumes)),
     };
+    let room = qsfs_admin::internal::room_without(connection, BackendId(id)).await?;
     if !apply {
         check_policies_without(connection, id).await?;
         return print(&format!(
             "{tails}would move {shards} shards ({used}) off backend {id} at {}/{}; run this again with --apply to \
-             carry it out\n",
+             carry it out\n{room}",
             backend.location, backend.node
         ));
     }
     connection.apply(intent(id, Intent::Drain)).await?;
     let Some(patience) = wait else {
         return print(&format!(
-            "draining backend {id}: {shards} shards to move\n{tails}"
+            "draining backend {id}: {shards} shards to move\n{tails}{room}"
         ));
     };
     wait_empty(connection, id, shards, patience).await

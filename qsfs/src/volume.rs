@@ -440,13 +440,7 @@ async fn set_policy(
     let policy = policy::choose_and_warn(connection, change.policy, change.survive, notice).await?;
     policy::check_space(connection, volume, policy).await?;
     policy::check_storage_limit(connection, volume, policy, new_storage_limit).await?;
-    let backends = policy::sized_backends(connection).await?;
-    let plan = policy_plan(
-        volume,
-        &policy,
-        &backends,
-        &connection.client().status().await?,
-    );
+    let plan = policy_plan(connection, volume, &policy).await?;
     if change.apply {
         connection
             .apply(Mutation::SetPolicy {

@@ -83,6 +83,13 @@ pub(crate) async fn prepare(
     let mut planned = planned.map_err(|error| AgentError::Change(error.to_string()))??;
     if let Some((disk, former)) = &planned.returning {
         planned.text += &disk.warn_of_unused_data(client, former.as_ref()).await?;
+    } else if needs_metad {
+        planned.text += &super::survival::warnings(
+            change,
+            &planned.config,
+            &planned.known,
+            &client.volumes().await?,
+        );
     }
     if apply && needs_metad {
         for backend in &own.config.backend {

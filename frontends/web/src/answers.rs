@@ -277,18 +277,13 @@ mod tests {
     use super::*;
     use qsfs_proto::status::{QuorumStatus, ResilverStatus, RotStatus, SCHEMA_VERSION};
 
-    #[test]
-    fn files_are_not_called_safe_while_a_tail_is_absent() {
+    fn page_with(volume: VolumeStatus) -> String {
         let status = Status {
             schema_version: SCHEMA_VERSION,
             verdict: StatusVerdict::Warning,
             findings: Vec::new(),
             quorum: QuorumStatus::default(),
-            volumes: vec![VolumeStatus {
-                name: "docs".into(),
-                tail_absent: true,
-                ..VolumeStatus::default()
-            }],
+            volumes: vec![volume],
             resilver: ResilverStatus::default(),
             rot: RotStatus::default(),
             backends: Vec::new(),
@@ -296,7 +291,34 @@ mod tests {
             last_stored_backup_ms: 0,
             full_in_s: None,
         };
-        let page = crate::page::overview(&status, None, &[]);
+        crate::page::overview(&status, None, &[])
+    }
+
+    #[test]
+    fn the_page_says_what_fits_and_which_disk_to_buy() {
+        let advice = "With another 1 TiB at par, it would hold more.";
+        let capacity = qsfs_proto::internal::VolumeCapacity {
+            free_bytes: 5 << 30,
+            advice: advice.to_owned(),
+            ..Default::default()
+        };
+        let page = page_with(VolumeStatus {
+            capacity: Some(capacity),
+            ..VolumeStatus::default()
+        });
+        assert!(
+            page.contains("another 5.0 GiB of data fit") && page.contains(advice),
+            "{page}"
+        );
+    }
+
+    #[test]
+    fn files_are_not_called_safe_while_a_tail_is_absent() {
+        let page = page_with(VolumeStatus {
+            name: "docs".into(),
+            tail_absent: true,
+            ..VolumeStatus::default()
+        });
         assert!(page.contains("Not all. Recent changes in docs"), "{page}");
         assert!(page.contains("a tail is on an absent disk"), "{page}");
     }

@@ -1,17 +1,29 @@
 //! Says what a policy gives on the present disks, and what the change to it costs.
 
+use super::space::{StoredData, stored_data};
+use crate::connection::ClusterConnection;
 use qsfs_proto::api::Volume;
-use qsfs_proto::status::Status;
+use qsfs_proto::status::BackendState;
 use qsfs_proto::units::{bytes, counted};
+use qsfs_zstor::id::BackendId;
 use qsfs_zstor::internal::{DiskShares, SizedBackend};
 use qsfs_zstor::policy::Policy;
 use std::collections::BTreeSet;
+
+/// Estimates read so many pages of records, which cover half a terabyte.
+const SAMPLE_PAGES: usize = 8;
 
 /// Says in one line what a policy survives on these backends, and what it stores.
 pub fn policy_summary(policy: &Policy, backends: &[SizedBackend]) -> String {
     let locations = policy.survive_locations;
     let nodes = policy.survive_nodes;
-    let disks = DiskShares::of(policy, backends).losable_disks().max(1);
+    let disks = DiskShares::of(policy, backends).losable_disks();
+    if disks == 0 {
+        return format!(
+            "policy {}, which the present disks cannot meet",
+            policy.geometry
+        );
+    }
     // The loss of a location includes that of a node, and the loss of a node that of a disk.
     let kinds = [
         (locations, 0, "location"),
@@ -30,12 +42,13 @@ pub fn policy_summary(policy: &Policy, backends: &[SizedBackend]) -> String {
 }
 
 /// Returns the plan for giving a volume another policy.
-pub fn policy_plan(
+pub async fn policy_plan(
+    connection: &ClusterConnection,
     volume: &Volume,
     new: &Policy,
-    backends: &[SizedBackend],
-    status: &Status,
-) -> String {
+) -> anyhow::Result<String> {
+    let backends = &super::sized_backends(connection).await?;
+    let status = connection.client().status().await?;
     let old = &volume.policy;
     let [before, after] = [old, new].map(|policy| DiskShares::of(policy, backends));
     let stored = status
@@ -59,7 +72,10 @@ pub fn policy_plan(
     ];
     if new.survive_locations < old.survive_locations
         || new.survive_nodes.max(new.survive_locations) < old.survive_nodes
-        || after.losable_disks() < before.losable_disks()
+        || after.losable_disks()
+            < stored
+                .map_or(0, |stored| stored.loss_budget.backends)
+                .max(before.losable_disks())
     {
         lines.push("warning: the volume will survive fewer losses than now".to_owned());
     }
@@ -71,6 +87,23 @@ pub fn policy_plan(
             bytes(now)
         ),
     });
+    let offered = |one: &SizedBackend| {
+        let reported = status
+            .backends
+            .iter()
+            .find(|other| other.id == one.backend.0 && other.is(BackendState::Up));
+        one.clone().within(reported.map_or(u64::MAX, |other| {
+            other.used_bytes.saturating_add(other.free_bytes)
+        }))
+    };
+    let present_bytes =
+        DiskShares::of(new, &Vec::from_iter(backends.iter().map(offered))).total_bytes();
+    if present_bytes < after.total_bytes() {
+        lines.push(format!(
+            "only {} will fit while the other files stay on these disks",
+            bytes(present_bytes)
+        ));
+    }
     let locations = status
         .backends
         .iter()
@@ -79,27 +112,84 @@ pub fn policy_plan(
     let locations =
         BTreeSet::from_iter(locations.chain(backends.iter().map(|one| one.location.as_str())));
     if locations.len() > 1 {
-        let crossing = crossing_bytes(plain_bytes, (old, new), (&after, backends), status);
+        let sample = stored_data(connection, volume, SAMPLE_PAGES).await?;
+        let crossing = crossing_bytes(plain_bytes, (old, new), (&after, backends), &sample);
         lines.push(format!(
             "about {} will cross the internet for this change",
             bytes(crossing)
         ));
+        lines.extend(after.uploads().map(|(from, factor)| {
+            format!("a push from {from} will upload about {factor:.1} bytes per byte")
+        }));
         lines.push(local_reads(new, &after, status.quorum.voters));
     } else {
-        lines.push("all disks are at one location, so neither this change nor a read there crosses the internet".to_owned());
+        lines.push(
+            "all disks are at one location, so neither this change nor \
+                    a read there crosses the internet"
+                .to_owned(),
+        );
     }
     if new.geometry != old.geometry {
         lines.push(format!(
             "the agents re-encode {} in {datafiles} datafiles in the background; `qsfs status` shows the progress",
             bytes(plain_bytes)
         ));
-        lines.push("if you keep your own copies of metadata backups, make a new one when re-encoding has finished".to_owned());
+        lines.push(
+            "if you keep your own copies of metadata backups, \
+                    make a new one when re-encoding has finished"
+                .to_owned(),
+        );
     }
-    lines.join("\n")
+    Ok(lines.join("\n"))
 }
 
-/// Estimates the traffic between locations. It assumes that the volume is spread like all data of the cluster, because
-/// listing its records would take long.
+/// Returns a line for each volume that has less room without this backend.
+pub async fn room_without(
+    connection: &ClusterConnection,
+    leaving: BackendId,
+) -> anyhow::Result<String> {
+    let backends = super::sized_backends(connection).await?;
+    let left = Vec::from_iter(
+        backends
+            .iter()
+            .filter(|one| one.backend != leaving)
+            .cloned(),
+    );
+    let status = connection.client().status().await?;
+    let mut text = String::new();
+    for volume in connection.client().volumes().await? {
+        let name = &volume.name;
+        let [before, after] =
+            [&backends, &left].map(|all| DiskShares::of(&volume.policy, all).total_bytes());
+        if after >= before {
+            continue;
+        }
+        if after == 0 {
+            text += &format!(
+                "warning: without it, volume {name} does not survive the loss of a disk\n"
+            );
+            continue;
+        }
+        text += &format!(
+            "without it, the disks hold {} of volume {name} instead of {}\n",
+            bytes(after),
+            bytes(before)
+        );
+        let stored = status.volumes.iter().find(|one| one.name == name.as_str());
+        if let Some(stored) = stored.filter(|stored| stored.bytes > after)
+            && stored_data(connection, &volume, SAMPLE_PAGES)
+                .await?
+                .object_bytes_of(stored.bytes)
+                > after
+        {
+            text += "warning: it stores more than that, so the drain fills the other disks, and cannot \
+                     end at full policy before you add one\n";
+        }
+    }
+    Ok(text)
+}
+
+/// Estimates the traffic between locations. It assumes that all data is compressed and spread like the sample.
 #[expect(
     clippy::cast_possible_truncation,
     reason = "it is an estimate, and the cast saturates"
@@ -108,29 +198,21 @@ fn crossing_bytes(
     plain_bytes: u64,
     (old, new): (&Policy, &Policy),
     (after, backends): (&DiskShares, &[SizedBackend]),
-    status: &Status,
+    sample: &StoredData,
 ) -> u64 {
-    let used_at = |location: Option<&str>| {
-        let there = status
-            .backends
-            .iter()
-            .filter(|one| one.shards > 0 && location.is_none_or(|name| one.location == name));
-        there.map(|one| one.used_bytes as f64).sum::<f64>()
-    };
     let data = old.geometry.data() as f64;
-    let total = old.geometry.total() as f64;
-    // The data may be compressed.
-    let shard_bytes = (plain_bytes as f64 / data).min(used_at(None) / total);
+    let sampled_shard_bytes = (sample.object_bytes as f64 / data).max(1.0);
+    let shard_bytes = sample.object_bytes_of(plain_bytes) as f64 / data;
     let shards = after.of_locations().into_iter().map(|(location, share)| {
-        let held = total * used_at(Some(location.as_str())) / used_at(None).max(1.0);
+        let there = backends.iter().filter(|one| one.location == *location);
+        let held_bytes: u64 = there
+            .clone()
+            .filter_map(|one| sample.shard_bytes.get(&one.backend))
+            .sum();
+        let held = held_bytes as f64 / sampled_shard_bytes;
         if old.geometry != new.geometry {
             // Each agent that gets a new shard reads the whole datafile, from its own location as far as it can.
-            let nodes = BTreeSet::from_iter(
-                backends
-                    .iter()
-                    .filter(|one| one.location == *location)
-                    .map(|one| &one.node),
-            );
+            let nodes = BTreeSet::from_iter(there.map(|one| &one.node));
             share.min(nodes.len() as f64) * (data - held).max(0.0)
         } else if old != new {
             (share - held).max(0.0)

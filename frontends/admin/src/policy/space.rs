@@ -17,10 +17,20 @@ const PAGE: u32 = 1_024;
 
 /// What a volume has on the backends.
 #[derive(Debug, Default)]
-struct StoredData {
+pub(super) struct StoredData {
+    plain_bytes: u64,
     /// The size of the data after compression and encryption, without parity.
-    object_bytes: u64,
-    shard_bytes: BTreeMap<BackendId, u64>,
+    pub(super) object_bytes: u64,
+    pub(super) shard_bytes: BTreeMap<BackendId, u64>,
+}
+
+impl StoredData {
+    /// The size of so much plain data if it compresses like this data.
+    pub(super) fn object_bytes_of(&self, plain_bytes: u64) -> u64 {
+        let bytes = u128::from(plain_bytes) * u128::from(self.object_bytes)
+            / u128::from(self.plain_bytes.max(1));
+        bytes.try_into().unwrap_or(u64::MAX)
+    }
 }
 
 fn room(backends: &[SizedBackend], policy: Policy) -> u64 {
@@ -48,7 +58,7 @@ pub async fn check_space(
     if plain_bytes + held_bytes + unpushed_bytes <= room(&backends, policy) / 2 {
         return Ok(());
     }
-    let stored = stored_data(connection, volume).await?;
+    let stored = stored_data(connection, volume, usize::MAX).await?;
     let facts = client.backend_facts().await?;
     for backend in &mut backends {
         let facts = facts.iter().find(|facts| facts.backend == backend.backend);
@@ -111,7 +121,10 @@ pub async fn check_storage_limit(
                 .map_or(0, |retention| retention.held_bytes)
     });
     let needed = with_parity(
-        stored_data(connection, volume).await?.object_bytes + more_bytes,
+        stored_data(connection, volume, usize::MAX)
+            .await?
+            .object_bytes
+            + more_bytes,
         new,
     );
     // Tails get at most a sixteenth, and the mount keeps a reserve for the pushes that delete files.
@@ -134,26 +147,30 @@ pub async fn check_storage_limit(
     Err(CommandError::new(ErrorKind::PolicyUnmet, text).into())
 }
 
-async fn stored_data(
+/// Sums up the records of a volume, or only so many pages of the oldest ones.
+pub(super) async fn stored_data(
     connection: &ClusterConnection,
     volume: &Volume,
+    pages_max: usize,
 ) -> anyhow::Result<StoredData> {
     let mut stored = StoredData::default();
     let mut after = DatafileId(0);
-    loop {
+    for _ in 0..pages_max {
         let page = connection
             .client()
             .list_records(volume.id, None, after, PAGE)
             .await?;
         let Some(last) = page.last() else {
-            return Ok(stored);
+            break;
         };
         after = last.datafile;
         for record in &page {
+            stored.plain_bytes += record.plain_bytes;
             stored.object_bytes += record.object_bytes;
             for shard in &record.shards {
                 *stored.shard_bytes.entry(shard.backend).or_default() += record.shard_bytes;
             }
         }
     }
+    Ok(stored)
 }
