@@ -85,6 +85,11 @@ fn a_cluster_that_is_nine_tenths_full_keeps_writing_during_an_outage() {
         return;
     };
     for _ in 0..6 {
+        // The last report of the agents may still count the tail of the previous write.
+        qsfs_jepsen_tests::wait_for("room", || {
+            let free = shell(cluster.base(), "df --output=avail -B 1M mnt | tail -1");
+            qsfs_jepsen_tests::wait::holds(free.trim().parse::<u64>().unwrap() > 21, free)
+        });
         shell(cluster.base(), "head -c 19M /dev/urandom >> mnt/old");
         cluster.sync_in_full();
     }

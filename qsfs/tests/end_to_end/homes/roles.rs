@@ -272,6 +272,8 @@ fn a_shared_home_reads_without_the_main_home_and_writes_after_a_takeover() {
     let [mut ams, par] = homes(&site, "--mount-as shared");
     // The tail reaches a new home only some seconds after it has joined.
     ams.qsfs.wait_status("a tail at both homes", |status| {
+        // A writer that has pushed everything may have no segment.
+        std::fs::write(ams.mount().join("sign"), "of life").unwrap();
         let mut at_par = status.backends.iter().filter(|one| one.location == "par");
         let members = status.volumes[0]
             .tail

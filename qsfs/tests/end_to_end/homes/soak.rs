@@ -121,12 +121,12 @@ impl HomesSoak {
                 })
         };
         // A state in the middle of a tail cannot be asked for, and the tail leaves out data that was committed first.
+        // Once repairs have brought all journals, only the contents come from the tail.
         let within_tail = || {
             // Of stripes below policy, some may survive by chance. The extraction then goes on beyond the tail.
             let goes_on = printed.contains("later changes were used")
                 && self.history.has_kept_photos(&found, oldest, &self.photos);
-            let has_it = printed.contains("unpushed changes")
-                && (goes_on || self.history.lacks_only_later_photos(&found, oldest))
+            let has_it = (goes_on || self.history.lacks_only_later_photos(&found, oldest))
                 && earlier(self.promised).is_some();
             has_it.then_some(oldest)
         };

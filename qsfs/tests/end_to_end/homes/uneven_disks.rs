@@ -179,3 +179,56 @@ fn a_second_disk_gets_a_copy_of_everything() {
         .ok();
     shell(&ams.dir(), "umount b; cmp old out/old; cmp new out/new");
 }
+
+/// Compaction did not hurry while the larger home had room, so data stayed below policy although `df` offered space.
+#[test]
+fn deleting_scattered_files_brings_the_rest_back_to_its_policy() {
+    let Some(site) = Site::new() else { return };
+    let [mut ams, mut par] = ["ams", "par"].map(|name| site.machine(name));
+    let token = ams.set_up_server(&format!("{INIT}{}", disks(&ams, &[256, 256])));
+    par.set_up_server(&format!(
+        "join {token} --location par{}",
+        disks(&par, &[64, 64])
+    ));
+    follow_advice(&ams, "whole location");
+    ams.run("snapshot schedule photos --keep none").ok();
+    wait_for_df(&ams, 100..=128);
+    shell(
+        &ams.mount(),
+        "for n in {1..528}; do head -c 256K /dev/urandom >$n; done",
+    );
+    ams.run("sync @-mount --allow-degraded").ok();
+    assert!(ams.qsfs.status().unwrap().volumes[0].below_policy > 0);
+    shell(&ams.mount(), "rm {6..528..6}");
+    ams.run("sync @-mount --allow-degraded").ok();
+    ams.qsfs
+        .wait_status("the policy", |status| status.volumes[0].below_policy == 0);
+}
+
+#[test]
+fn plans_say_when_a_change_of_the_disks_costs_safety_or_room() {
+    let Some(site) = Site::new() else { return };
+    let mut ams = site.machine("ams");
+    ams.set_up_server(&format!("{INIT}{}", disks(&ams, &[256; 5])));
+    ams.run("volume set photos --policy 2+2 --apply").ok();
+    let attach = |size| {
+        ams.run(&format!(
+            "backend attach @/a/qsfs={size} --data @/data/agent"
+        ))
+        .ok()
+        .stdout
+    };
+    assert_has(
+        &attach("2GiB"),
+        &["only 1 disk instead of 2", "avoids that"],
+    );
+    assert!(!attach("256MiB").contains("survive"));
+    assert_has(
+        &ams.run("backend drain 5").ok().stdout,
+        &["hold 512 MiB of volume photos instead of 640 MiB"],
+    );
+    assert_has(
+        &ams.run("volume set photos --policy 4+1").ok().stdout,
+        &["will survive fewer losses"],
+    );
+}
