@@ -242,14 +242,19 @@ impl FilledLayout {
         for decision in decisions {
             if let Decision::Rebuild { job, .. } = &decision {
                 self.rebalancer.end_move(
-                    &mut world.facts,
+                    &mut self.world.facts,
                     (VOLUME, job.record.datafile),
                     None,
                     now_ms,
                 );
+                // Simultaneous repairs may choose the same last room. The disk refuses the later ones.
+                if self.sized(job.to).free_bytes < crate::placement::stored_shard_bytes(&job.record)
+                {
+                    continue;
+                }
                 self.moves += 1;
             }
-            world.carry_out(decision);
+            self.world.carry_out(decision);
         }
         is_busy
     }
