@@ -532,12 +532,7 @@ fn assemble(
         resilver,
         full_in_s,
         last_stored_backup_ms: view.stored_backup.newest_ms,
-        last_backup_ms: nodes
-            .iter()
-            .flatten()
-            .map(|node| node.backup.newest_ms)
-            .max()
-            .unwrap_or(0),
+        last_backup_ms: newest_backup_ms(nodes),
         rot: state.rot.clone(),
         backends: state
             .backends
@@ -548,6 +543,11 @@ fn assemble(
             })
             .collect(),
     }
+}
+
+fn newest_backup_ms(nodes: &[Option<NodeInfo>]) -> u64 {
+    let times = nodes.iter().flatten().map(|node| node.backup.newest_ms);
+    times.max().unwrap_or(0)
 }
 
 /// Counts the unreadable datafiles with bad shards, by the name of their volume.
