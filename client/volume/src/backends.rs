@@ -5,6 +5,7 @@
 //! its timeout again and again. Backends that metad considers down are read from only if nothing else is left.
 
 mod free_space_estimate;
+mod home;
 mod limited_space;
 
 use crate::cluster::Cluster;
@@ -21,7 +22,7 @@ use qsfs_proto::api::{Backend, Intent, MetadError, Verdict};
 use qsfs_proto::backoff::Backoff;
 use qsfs_proto::internal::expected_shares;
 use qsfs_zdb::client::{ClientConfig, ClientError, ClientTls, Password, Traffic, ZdbClient};
-use qsfs_zstor::id::{BackendId, VolumeId};
+use qsfs_zstor::id::{BackendId, LocationName, VolumeId};
 use qsfs_zstor::internal::{DiskShares, SizedBackend};
 use qsfs_zstor::placement::{Candidate, Site, capacity_per_shard, narrowed_geometry};
 use qsfs_zstor::policy::{Geometry, Policy};
@@ -136,6 +137,11 @@ pub trait PieceStore: Send + Sync + 'static {
     fn traffic(&self) -> Traffic {
         Traffic::default()
     }
+    /// Whether the backend is known to run on this machine.
+    #[doc(hidden)]
+    fn is_same_machine(&self) -> bool {
+        false
+    }
 }
 
 #[async_trait]
@@ -210,6 +216,10 @@ impl PieceStore for ZdbClient {
 
     fn traffic(&self) -> Traffic {
         Self::traffic(self)
+    }
+
+    fn is_same_machine(&self) -> bool {
+        Self::is_same_machine(self)
     }
 }
 
@@ -289,6 +299,8 @@ pub struct Backends {
     pub(crate) resting: Mutex<usize>,
     /// The volume whose storage limit applies.
     volume: Option<VolumeId>,
+    /// The location of this client, if the user has named it.
+    named_home: Option<LocationName>,
     limited: Mutex<LimitedSpace>,
     failed: Mutex<BTreeMap<BackendId, Avoidance>>,
     full: Mutex<BTreeMap<BackendId, Instant>>,
@@ -317,6 +329,7 @@ impl Backends {
             disks: Mutex::default(),
             resting: Mutex::default(),
             volume: None,
+            named_home: None,
             limited: Mutex::default(),
             failed: Mutex::default(),
             full: Mutex::default(),

@@ -260,6 +260,12 @@ impl ZdbClient {
         self.pool.traffic()
     }
 
+    /// Whether the last connection has led to this machine.
+    #[doc(hidden)]
+    pub fn is_same_machine(&self) -> bool {
+        self.pool.is_same_machine()
+    }
+
     /// The address of the backend.
     pub fn endpoint(&self) -> &str {
         self.pool.endpoint()

@@ -22,7 +22,7 @@ use qsfs_disk::media::Media;
 use qsfs_fs::namespace::Namespace;
 use qsfs_proto::api::{Head, MetadError, Volume, VolumeTail};
 use qsfs_tail::reader::TailReader;
-use qsfs_zstor::id::{ClientId, DatafileId, Epoch, Stream};
+use qsfs_zstor::id::{ClientId, DatafileId, Epoch, LocationName, Stream};
 use qsfs_zstor::record::EncodingRecord;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -48,6 +48,7 @@ impl MountInputs {
         lease: Option<&HeldLease>,
         standby: bool,
         is_unshared_home: bool,
+        home: Option<LocationName>,
     ) -> Result<Self, MountError> {
         let begun = Instant::now();
         let cluster = Arc::clone(&parts.cluster);
@@ -61,8 +62,11 @@ impl MountInputs {
             records_for_recovery(cluster.as_ref(), &parts.media, &parts.dir, &volume).await?,
         );
         let connector = Arc::clone(&parts.connector);
-        let backends =
-            Arc::new(Backends::new(Arc::clone(&cluster), connector).for_volume(volume.id));
+        let backends = Arc::new(
+            Backends::new(Arc::clone(&cluster), connector)
+                .for_volume(volume.id)
+                .with_home(home),
+        );
         // Ask after the records were listed, so that no rollback can lie unnoticed between the volume and its records.
         let (listed, rollback_epoch) = tokio::join!(
             backends.refresh(Duration::ZERO),
@@ -158,7 +162,10 @@ impl MountInputs {
     }
 
     /// Recovers the state directory without the cluster. The view has the head and the epoch that were last seen here.
-    pub(super) fn offline(parts: &SessionParts) -> Result<Self, MountError> {
+    pub(super) fn offline(
+        parts: &SessionParts,
+        home: Option<LocationName>,
+    ) -> Result<Self, MountError> {
         let (recovered, head) = block_in_place(|| offline::recover(&parts.media, &parts.dir))?;
         if let Some(name) = &parts.snapshot {
             show_snapshot(&recovered.namespace, &parts.volume, name)
@@ -166,7 +173,7 @@ impl MountInputs {
         }
         let cluster = Arc::clone(&parts.cluster);
         let backends = Backends::new(Arc::clone(&cluster), Arc::clone(&parts.connector));
-        let backends = Arc::new(backends.for_volume(parts.volume.id));
+        let backends = Arc::new(backends.for_volume(parts.volume.id).with_home(home));
         let view = VolumeView {
             volume: Volume {
                 head,

@@ -125,14 +125,16 @@ impl SessionPlan<'_> {
             // A failure must not release the lease, because the former process then continues.
             kept.confirm();
         }
+        let home = self.home.as_ref().map(|home| home.location.clone());
         let inputs = match self.start {
-            Start::Offline(_) => MountInputs::offline(&self.parts)?,
+            Start::Offline(_) => MountInputs::offline(&self.parts, home)?,
             _ => {
                 MountInputs::gather(
                     &mut self.parts,
                     lease.as_ref(),
                     self.tail.standby,
                     is_unshared_home,
+                    home,
                 )
                 .await?
             }

@@ -71,6 +71,10 @@ impl ZdbConnection {
         let measured = tcp.as_ref().and_then(TcpHandle::state);
         let measured = measured.map(|state| state.round_trip);
         *meter.round_trip.lock() = measured;
+        let is_same_machine = tcp.as_ref().is_none_or(TcpHandle::is_same_machine);
+        meter
+            .is_same_machine
+            .store(is_same_machine, Ordering::Relaxed);
         let establishing = async {
             let received_bytes = Arc::new(AtomicU64::new(0));
             let stream = start_tls(config, metered(stream, meter, &received_bytes)).await?;

@@ -106,6 +106,12 @@ impl Pool {
         self.meter.read()
     }
 
+    pub(super) fn is_same_machine(&self) -> bool {
+        self.meter
+            .is_same_machine
+            .load(std::sync::atomic::Ordering::Relaxed)
+    }
+
     /// Send a request and wait for its answer. An error answer becomes an error.
     pub(super) async fn request(
         &self,

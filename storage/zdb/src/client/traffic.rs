@@ -1,7 +1,7 @@
 //! What a client has measured on its connections.
 
 use parking_lot::Mutex;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 /// Rate from which a client uses more than one connection of a class. Below it, several connections only divide the
@@ -25,6 +25,7 @@ pub struct Traffic {
 #[derive(Debug, Default)]
 pub(super) struct TrafficMeter {
     pub(super) round_trip: Mutex<Option<Duration>>,
+    pub(super) is_same_machine: AtomicBool,
     pub(super) received_bytes: AtomicU64,
     pub(super) sent_bytes: AtomicU64,
     sample: Mutex<Option<RateSample>>,

@@ -28,6 +28,11 @@ pub(super) struct TcpHandle {
 }
 
 impl TcpHandle {
+    /// The kernel connects to one of its own addresses from that very address.
+    pub(super) fn is_same_machine(&self) -> bool {
+        self.peer.ip() == self.local.ip() || self.peer.ip().is_loopback()
+    }
+
     pub(super) fn of(stream: &TcpStream) -> io::Result<Self> {
         Ok(Self {
             socket: stream.as_fd().try_clone_to_owned()?,
