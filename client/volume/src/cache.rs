@@ -78,7 +78,7 @@ pub struct Cache {
     cluster: Arc<dyn Cluster>,
     /// The time of the newest restore of metad for which the local state has been compared with metad's records.
     compared: AtomicU64,
-    limit_bytes: u64,
+    pub(crate) limit_bytes: u64,
     looked: Mutex<Option<Instant>>,
     read_cache: OnceLock<ReadCache>,
     /// See [`Self::keep_last_copies`].

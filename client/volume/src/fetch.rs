@@ -21,6 +21,7 @@ mod ahead;
 pub mod byte_cache;
 mod choice;
 mod damaged_rows;
+mod first_reads;
 pub mod flights;
 mod local;
 mod object;
@@ -198,6 +199,7 @@ pub struct Fetcher {
     chunk_flights: Flights<ChunksKey, ChunkResult>,
     /// The cache on the local disk, if the fetcher belongs to a mount.
     cache: OnceLock<Arc<Cache>>,
+    first_reads: Mutex<first_reads::FirstReads>,
     reachability: reach::Reachability,
     pieces: pieces::Pieces,
     damaged_rows: damaged_rows::DamagedRows,
@@ -238,6 +240,7 @@ impl Fetcher {
             group_buffers: SpareBuffers::new(READ_AHEAD_CHUNKS as usize),
             chunk_flights: Flights::default(),
             cache: OnceLock::new(),
+            first_reads: Mutex::default(),
             reachability: reach::Reachability::default(),
             pieces: pieces::Pieces::new(),
             damaged_rows: damaged_rows::DamagedRows::default(),
@@ -274,6 +277,7 @@ impl Fetcher {
     /// Empties the caches of chunks and pieces.
     pub fn clear(&self) {
         self.chunks.lock().clear();
+        *self.first_reads.lock() = first_reads::FirstReads::default();
         self.pieces.schedule.lock().clear();
         self.objects.lock().known.clear();
     }
@@ -508,9 +512,9 @@ impl Fetcher {
 
     async fn load_object(self: &Arc<Self>, class: Class, record: EncodingRecord) -> ObjectResult {
         let id = record.datafile;
-        // Connect to the backends of all shards now, because further reads and read-ahead will need them.
+        // Connect to the backends now, because further reads and read-ahead will need them.
         if class == Class::Read && record.plain_bytes > u64::from(PIECE_BYTES) {
-            let holders = record.shards.iter().map(|shard| shard.backend);
+            let holders = self.backends.expected_sources(&record);
             self.backends.connect_ahead(Class::Read, holders.clone());
             self.backends.connect_ahead(Class::ReadAhead, holders);
         }

@@ -3,7 +3,7 @@
 //!
 //! Reconstruction takes `k` pieces. If the reader wants the rest of the row too, that costs no extra bytes, and the
 //! backends that finish first are used. Otherwise reconstruction is chosen only to avoid a backend that is in trouble
-//! or far slower than the others.
+//! or far slower than the others. Other homes are not asked while the client's own home has enough healthy disks.
 
 use super::speeds::Speed;
 
@@ -79,6 +79,43 @@ pub(super) struct RowOffers {
 }
 
 impl RowOffers {
+    /// Makes the remote backends a last resort, if the row can be completed without them.
+    pub(super) fn preferring_home(mut self) -> Self {
+        let shards = 0..self.offers.len();
+        let remote = shards
+            .clone()
+            .filter(|shard| self.offers[*shard].speed.is_remote);
+        let Some(remote_s) = remote
+            .map(|shard| self.alone_s(shard))
+            .min_by(f64::total_cmp)
+        else {
+            return self;
+        };
+        let needs_no_link = |shard: &usize| {
+            let Offer {
+                supply,
+                speed,
+                last_resort,
+                ..
+            } = self.offers[*shard];
+            // A healthy disk that seeks for small reads has a low rate too, but answers each of them quickly.
+            let is_sick = speed.is_settled
+                && speed.capacity < LOCAL_BYTES_PER_S
+                && self.alone_s(*shard) > remote_s + SLOWER_MARGIN_S;
+            match supply {
+                Supply::Here => true,
+                Supply::Coming | Supply::Available => !(speed.is_remote || last_resort || is_sick),
+                Supply::Late | Supply::Failed => false,
+            }
+        };
+        if shards.filter(needs_no_link).count() >= self.data_shards {
+            for offer in &mut self.offers {
+                offer.last_resort |= offer.speed.is_remote;
+            }
+        }
+        self
+    }
+
     /// Returns the shards whose pieces must be requested to obtain the piece of shard `wanted`, or `None` if too few
     /// shards are left.
     pub(super) fn choose(&self, wanted: usize) -> Option<Vec<usize>> {
@@ -183,5 +220,76 @@ impl RowOffers {
     fn alone_s(&self, shard: usize) -> f64 {
         let speed = &self.offers[shard].speed;
         speed.round_trip_s + self.piece_bytes / speed.capacity
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A row at 2+2 whose shards 0 and 2 are at home.
+    fn row(piece_bytes: f64, change_first: impl FnOnce(&mut Offer)) -> RowOffers {
+        let offer = |is_remote| {
+            let (round_trip_s, rate) = if is_remote {
+                (0.02, 12e6)
+            } else {
+                (0.0002, 80e6)
+            };
+            let speed = Speed {
+                round_trip_s,
+                pace: rate,
+                capacity: rate,
+                is_settled: true,
+                partial_bytes: 0.0,
+                silent: false,
+                avoided: false,
+                is_remote,
+            };
+            Offer {
+                supply: Supply::Available,
+                speed,
+                backlog_bytes: 0.0,
+                last_resort: false,
+            }
+        };
+        let mut offers = [false, true, false, true].map(offer).to_vec();
+        change_first(&mut offers[0]);
+        RowOffers {
+            offers,
+            data_shards: 2,
+            open_wants: 1,
+            piece_bytes,
+            link_bytes_per_s: 160e6,
+        }
+        .preferring_home()
+    }
+
+    fn slow_down(offer: &mut Offer) {
+        offer.speed.pace = 1e6;
+        offer.speed.capacity = 1e6;
+    }
+
+    #[test]
+    fn a_remote_piece_is_reconstructed_at_home_also_from_busy_disks() {
+        assert_eq!(row(1e6, |_| {}).choose(1), Some(vec![0, 2]));
+        assert_eq!(
+            row(1e6, |offer| offer.backlog_bytes = 1e9).choose(1),
+            Some(vec![2, 0])
+        );
+        assert_eq!(row(64e3, slow_down).choose(1), Some(vec![2, 0]));
+    }
+
+    #[test]
+    fn a_sick_disk_at_home_is_avoided() {
+        assert_eq!(row(1e6, slow_down).choose(0), Some(vec![2, 1]));
+        assert_eq!(row(1e6, slow_down).choose(1), Some(vec![1]));
+        assert_eq!(
+            row(1e6, |offer| offer.last_resort = true).choose(0),
+            Some(vec![2, 1])
+        );
+        assert_eq!(
+            row(1e6, |offer| offer.supply = Supply::Late).choose(0),
+            Some(vec![2, 1])
+        );
     }
 }

@@ -43,7 +43,7 @@ impl Fetcher {
     }
 
     /// Reads chunks from the read cache, or else from the backends. What is fetched for a program is added to the read
-    /// cache.
+    /// cache, unless that would only wear the system disk.
     pub(super) async fn load_chunks(
         self: &Arc<Self>,
         class: Class,
@@ -56,10 +56,21 @@ impl Fetcher {
         let plain = self
             .fetch_chunks(class, Arc::clone(&object), chunks)
             .await?;
-        if matches!(class, Class::Read | Class::ReadAhead) {
+        if matches!(class, Class::Read | Class::ReadAhead) && self.is_worth_keeping(&object, chunks)
+        {
             self.keep_on_disk(&object, chunks, plain.clone()).await;
         }
         Ok(plain)
+    }
+
+    fn is_worth_keeping(&self, object: &Object, chunks: &Chunks) -> bool {
+        self.cache.get().is_some_and(|cache| {
+            !self.backends.is_on_own_disks(object.record())
+                || self
+                    .first_reads
+                    .lock()
+                    .is_repeated(object.key_of(chunks), cache.limit_bytes)
+        })
     }
 
     async fn read_from_disk(&self, object: &Object, chunks: &Chunks) -> Option<Bytes> {
@@ -129,7 +140,7 @@ impl Fetcher {
             .plaintext(Class::ReadAhead, object, chunks.clone())
             .await?;
         // The group may have been evicted from the disk since it was fetched, or compaction may have fetched it.
-        if is_known {
+        if is_known || self.backends.is_on_own_disks(object.record()) {
             self.keep_on_disk(object, &chunks, plain).await;
         }
         Ok(())

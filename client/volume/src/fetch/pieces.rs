@@ -126,12 +126,14 @@ impl Fetcher {
     }
 
     fn observe(&self, ids: &BTreeSet<BackendId>) -> BTreeMap<BackendId, Observation> {
+        let remote = self.backends.remote();
         let observe = |id: &BackendId| {
             let traffic = self.backends.traffic(*id);
             let observation = Observation {
                 round_trip: traffic.round_trip,
                 received_bytes: traffic.received_bytes,
                 avoided: self.backends.avoided(*id),
+                is_remote: remote.contains(id),
             };
             (*id, observation)
         };

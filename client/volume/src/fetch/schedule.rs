@@ -27,7 +27,7 @@ use qsfs_fs::read_ahead::NEAR_BYTES;
 use qsfs_link::Class;
 use qsfs_zstor::codec::{PIECE_BYTES, PieceRef, TooFewShards};
 use qsfs_zstor::id::{BackendId, DatafileId, Salt};
-use qsfs_zstor::record::ShardState;
+use qsfs_zstor::record::{Shard, ShardState};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::{Arc, Weak};
@@ -617,6 +617,7 @@ impl Plan {
             piece_bytes: want.piece_bytes() as f64,
             link_bytes_per_s: self.forecast.link_bytes_per_s,
         }
+        .preferring_home()
     }
 
     fn link_has_room(&self, class: Class) -> bool {
@@ -634,9 +635,13 @@ impl Plan {
         if own.supply == Supply::Coming || !self.link_has_room(want.class) {
             return Some(Vec::new());
         }
-        match own.is_obvious() {
+        if own.is_obvious() && !own.speed.is_remote {
+            return Some(vec![shard]);
+        }
+        let offers = self.offers(row, want);
+        match offers.offers[shard].is_obvious() {
             true => Some(vec![shard]),
-            false => self.offers(row, want).choose(shard),
+            false => offers.choose(shard),
         }
     }
 
@@ -703,7 +708,14 @@ impl Plan {
             .iter()
             .filter_map(|place| self.loads.get(&place.backend));
         let busy = loads.filter(|load| load.requested[Class::ReadAhead as usize] > 0.0);
-        2 * busy.count() > shards.len()
+        let is_at_home = |place: &&Shard| !self.forecast.backends[&place.backend].is_remote;
+        let at_home = shards.iter().filter(is_at_home).count();
+        let sources = if at_home >= want.object.record().geometry.data() {
+            at_home
+        } else {
+            shards.len()
+        };
+        2 * busy.count() > sources
     }
 
     /// Marks a piece as chosen, and returns its request if the windows have room for it.

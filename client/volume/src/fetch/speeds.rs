@@ -46,6 +46,8 @@ pub(super) struct Observation {
     pub(super) received_bytes: u64,
     /// Whether the backend has failed recently, or metad considers it down.
     pub(super) avoided: bool,
+    /// Whether the backend is outside of the client's home.
+    pub(super) is_remote: bool,
 }
 
 /// A rate in which recent samples count most.
@@ -114,6 +116,7 @@ pub(super) struct Speed {
     /// can explain.
     pub(super) silent: bool,
     pub(super) avoided: bool,
+    pub(super) is_remote: bool,
 }
 
 /// What is expected from the backends and the client's link now.
@@ -207,6 +210,7 @@ impl Speeds {
                 partial_bytes: history.partial_bytes as f64,
                 silent: history.requests > 0 && history.quiet_s > patience_s,
                 avoided: observation.avoided,
+                is_remote: observation.is_remote,
             };
             backends.insert(*backend, speed);
         }

@@ -160,6 +160,7 @@ impl World {
                 round_trip: Some(round_trip(id)),
                 received_bytes: self.received[id.0 as usize] as u64,
                 avoided: false,
+                is_remote: false,
             };
             (id, observation)
         };
