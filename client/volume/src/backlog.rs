@@ -13,11 +13,13 @@
 //! When the push is stalled, writers are not slowed down, and only the local space limits the backlog.
 
 mod gauge;
+mod large_copy;
 #[cfg(test)]
 mod simulation;
 mod throttle;
 
 pub(crate) use gauge::PushSample;
+pub(crate) use large_copy::LARGE_COPY_BYTES;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::time::{Duration, Instant};
@@ -161,6 +163,14 @@ impl Backlog {
     /// Returns the largest datafile size at which several datafiles fit into the limit of the backlog.
     pub(crate) fn datafile_bytes_max(&self) -> u64 {
         self.throttle.lock().datafile_bytes_max()
+    }
+
+    /// Whether programs are in the middle of a large copy.
+    pub(crate) fn is_copying(&self) -> bool {
+        self.throttle
+            .lock()
+            .recent
+            .is_copying(self.started.elapsed())
     }
 
     /// Whether the backlog allows the push to wait a moment for a program that writes.

@@ -40,6 +40,11 @@ pub trait TailCluster: Send + Sync + 'static {
     fn key(&self) -> VolumeKey;
     /// The backends that may become members, the preferred ones first.
     fn candidates(&self) -> Vec<Site>;
+    /// Whether the backend is outside of the client's home.
+    #[doc(hidden)]
+    fn is_remote(&self, _backend: BackendId) -> bool {
+        false
+    }
     /// Sends a request to a backend. The caller sets the deadline.
     async fn call(
         &self,

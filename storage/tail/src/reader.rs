@@ -57,7 +57,7 @@ impl TailReader {
             if Some(segment.id.epoch) != newest {
                 continue;
             }
-            let (members, end) = match segment.acknowledged {
+            let (mut members, end): (Vec<_>, _) = match segment.acknowledged {
                 Some(end) if end <= self.positions.get(&segment.id).copied().unwrap_or(0) => {
                     continue;
                 }
@@ -86,6 +86,7 @@ impl TailReader {
                     (segment.members.clone(), shortest.unwrap_or(0))
                 }
             };
+            members.sort_by_cached_key(|member| self.cluster.is_remote(*member));
             self.read(
                 segment,
                 members.into_iter().map(|member| (member, end)).collect(),

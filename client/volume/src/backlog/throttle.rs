@@ -9,6 +9,7 @@
 //! falls with every stored piece, not with every committed datafile, so the speed does not jump.
 
 use super::gauge::{PushGauge, PushSample, time_for};
+use super::large_copy::RecentWrites;
 use super::{AT_RISK_TIME, BacklogStatus, MaxAtRisk};
 use crate::space_check::scale;
 use std::time::Duration;
@@ -41,6 +42,7 @@ const GIVE_WAY_BYTES_PER_S_MIN: u64 = 8 << 20;
 #[derive(Debug, Default)]
 pub(super) struct WriteThrottle {
     pub(super) gauge: PushGauge,
+    pub(super) recent: RecentWrites,
     pub(super) max_at_risk: MaxAtRisk,
     /// Bytes of the backlog that fit locally; `None` if that is unknown.
     pub(super) room_bytes: Option<u64>,
@@ -69,6 +71,7 @@ impl WriteThrottle {
     /// Counts a write, and returns how long the answer to the write must be delayed.
     pub(super) fn write(&mut self, now: Duration, bytes: u64) -> Duration {
         self.written_bytes += bytes;
+        self.recent.add(now, bytes);
         let Some((above_start, below_limit)) = self.position() else {
             self.paid_until = now;
             return Duration::ZERO;

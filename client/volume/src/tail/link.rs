@@ -58,6 +58,10 @@ impl TailCluster for TailLink {
         sites
     }
 
+    fn is_remote(&self, backend: BackendId) -> bool {
+        self.backends.remote().contains(&backend)
+    }
+
     async fn call(
         &self,
         backend: BackendId,

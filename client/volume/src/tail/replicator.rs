@@ -179,6 +179,14 @@ impl Replicator {
         self.progress.with(|state| state.mode != FsyncMode::Local)
     }
 
+    fn leaves_home(&self) -> bool {
+        let remote = self.context.backends.remote();
+        self.writer
+            .members()
+            .iter()
+            .any(|member| remote.contains(member))
+    }
+
     /// Does one step of the current round, or begins a new round. A step sends at most one entry.
     async fn step(&mut self) -> Result<(), TailError> {
         self.follow_epoch();
@@ -227,6 +235,8 @@ impl Replicator {
             bytes: self.pace.entry_bytes(),
             backlog_bytes_max: self.pace.backlog_bytes_max(),
             remote_fsync: remote,
+            // Remote `fsync` and the calls of shared mounts wait for the tail.
+            spares_link: !remote && self.shorten_from.is_none() && self.leaves_home(),
             push_works: self.pusher.status().blocked.is_none(),
         };
         let mut source = self.source.clone();

@@ -3,10 +3,12 @@
 //!
 //! A datafile is sent from its beginning and without holes, until it is committed.
 
+use crate::backlog::LARGE_COPY_BYTES;
 use crate::store::LocalStore;
 use qsfs_disk::datafile::DatafileReader;
 use qsfs_fs::namespace::Operation;
 use qsfs_fs::store_api::DataExtent;
+use qsfs_proto::clock::now_ms;
 use qsfs_tail::TailError;
 use qsfs_tail::entry::TailItem;
 use qsfs_zstor::id::DatafileId;
@@ -16,6 +18,8 @@ use std::sync::Arc;
 /// The tail waits for the push of a closed datafile if most of the datafile, and at least this many bytes, are not sent
 /// yet. Sending the datafile twice would only slow down both the tail and the push.
 const LEFT_TO_PUSH_BYTES: u64 = 4 << 20;
+/// During a large copy, an operation waits at most this long for its datafile to fill.
+const FILL_WAIT_MAX_MS: u64 = 5_000;
 /// Upper bound of the bytes that an item takes besides its contents.
 const ITEM_OVERHEAD_BYTES: usize = 40;
 
@@ -33,6 +37,8 @@ pub(super) struct BatchLimits {
     /// If the tail lacks more than this many bytes of an open datafile, the datafile is closed and left to the push,
     /// which is quicker.
     pub(super) backlog_bytes_max: u64,
+    /// Whether large copies are left to the push even if the tail could keep up, so that they cross the link once.
+    pub(super) spares_link: bool,
 }
 
 /// The items of one entry, all of one journal.
@@ -65,6 +71,8 @@ pub(super) struct TailSource {
     /// Bytes that were sent for this journal, with its data.
     pub(super) journal_bytes: u64,
     sent: BTreeMap<DatafileId, u64>,
+    /// The last datafile that was found to belong to a large copy.
+    of_large_copy: Option<DatafileId>,
 }
 
 impl TailSource {
@@ -77,6 +85,7 @@ impl TailSource {
             offset: 0,
             journal_bytes: 0,
             sent: BTreeMap::new(),
+            of_large_copy: None,
         }
     }
 
@@ -162,6 +171,23 @@ impl TailSource {
                 continue;
             };
             let unsent = file.bytes.saturating_sub(sent);
+            if limits.push_works && limits.spares_link {
+                let is_copying = self.store.backlog().is_copying();
+                // What the tail already has of a datafile would delay the rest.
+                if (is_copying && sent <= 2 * LARGE_COPY_BYTES)
+                    || unsent >= sent.max(LARGE_COPY_BYTES)
+                {
+                    self.of_large_copy = Some(id);
+                }
+                if self.of_large_copy == Some(id) {
+                    let waited_ms = batch
+                        .rest_since_ms
+                        .map_or(0, |since_ms| now_ms().abs_diff(since_ms));
+                    batch.wants_seal =
+                        !file.closed && (!is_copying || waited_ms >= FILL_WAIT_MAX_MS);
+                    return Ok(false);
+                }
+            }
             if limits.push_works && unsent >= sent.max(LEFT_TO_PUSH_BYTES) {
                 if file.closed || file.fills_quickly && !limits.remote_fsync {
                     return Ok(false);
