@@ -34,7 +34,7 @@ use crate::space_check::VolumeSpace;
 use crate::store::LocalStore;
 use crate::store::layout::Stage;
 use crate::volume_store::VolumeStore;
-use choose::{DatafileUse, IGNORED_PART, Pressure, choose, choose_retained};
+use choose::{DatafileUse, IGNORED_PART, Pressure, choose, choose_across_homes, choose_retained};
 use join::JoinSearch;
 use limit::CopyAllowance;
 use parking_lot::Mutex;
@@ -328,6 +328,9 @@ impl Compaction {
                 && (store.is_any_location_absent() || store.is_beyond_policy()) =>
             {
                 Vec::new()
+            }
+            _ if pressure != Pressure::ShortOfSpace && store.spares_link() => {
+                choose_across_homes(&uses, datafile_bytes, copy_bytes_max, store.is_retained())
             }
             Some(space) => choose_retained(
                 &uses,

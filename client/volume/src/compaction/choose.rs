@@ -8,6 +8,8 @@
 //!
 //! Under retention, a copy takes space at once, and its source is freed only when the retention has passed. So less is
 //! rewritten, and nothing for space that only the end of the retention can bring back.
+//!
+//! A copy that crosses the internet costs more than the space that it frees, as long as the disks have ample room.
 
 use crate::space_check::VolumeSpace;
 use qsfs_zstor::id::DatafileId;
@@ -52,6 +54,8 @@ const RETAINED_LIVE_PERCENT: u64 = 50;
 const SMALL_PART: u64 = 8;
 /// A small datafile counts as tiny below this size. An upload of a photo makes a datafile that is not tiny.
 const TINY_BYTES: u64 = 1 << 20;
+/// Replaces [`TINY_BYTES`] across homes. Such a datafile is no larger than its record and the headers of its pieces.
+const TINY_BYTES_ACROSS_HOMES: u64 = 1 << 10;
 /// Tiny datafiles are merged once there are this many, because each costs a record and a piece on every backend.
 const TINY_MAX: usize = 64;
 /// Merging pushes bytes a second time, so other small datafiles stay until their records become a burden.
@@ -112,8 +116,33 @@ pub fn choose(
         ],
         Pressure::ShortOfSpace => &[(SHORT_OF_SPACE, LIVE_PERCENT_MAX)],
     };
-    let may_merge = pressure != Pressure::ShortOfSpace;
-    choose_within(datafiles, datafile_bytes, copy_bytes_max, limits, may_merge)
+    let tiny_bytes = (pressure != Pressure::ShortOfSpace).then_some(TINY_BYTES);
+    choose_within(
+        datafiles,
+        datafile_bytes,
+        copy_bytes_max,
+        limits,
+        tiny_bytes,
+    )
+}
+
+/// Like [`choose`], for a volume with ample room whose copies would be sent to other homes.
+pub(super) fn choose_across_homes(
+    datafiles: &[DatafileUse],
+    datafile_bytes: u64,
+    copy_bytes_max: u64,
+    is_retained: bool,
+) -> Vec<DatafileId> {
+    let limit = if is_retained { WHILE_WRITING } else { AT_REST };
+    // A little below half, because packets and journals add to what is sent.
+    let limits = [(limit, CHEAP_LIVE_PERCENT)];
+    choose_within(
+        datafiles,
+        datafile_bytes,
+        copy_bytes_max,
+        &limits,
+        Some(TINY_BYTES_ACROSS_HOMES),
+    )
 }
 
 /// Like [`choose`], for a volume with retention. `held_bytes` become free by themselves when states expire.
@@ -140,18 +169,18 @@ pub(super) fn choose_retained(
         datafile_bytes,
         copy_bytes_max,
         limits,
-        !space.is_low(),
+        (!space.is_low()).then_some(TINY_BYTES),
     )
 }
 
 /// Applies the first of the `limits` that is exceeded. Each comes with the highest percentage of live bytes that a
-/// rewritten datafile may have. If `may_merge` is set, many small datafiles are chosen too.
+/// rewritten datafile may have. If `tiny_bytes` is set, many small datafiles are chosen too.
 fn choose_within(
     datafiles: &[DatafileUse],
     datafile_bytes: u64,
     copy_bytes_max: u64,
     limits: &[(DeadLimit, u64)],
-    may_merge: bool,
+    tiny_bytes: Option<u64>,
 ) -> Vec<DatafileId> {
     let live: u64 = datafiles.iter().map(DatafileUse::live).sum();
     let mut dead: u64 = datafiles.iter().map(DatafileUse::dead).sum();
@@ -183,9 +212,9 @@ fn choose_within(
             }
         }
     }
-    if may_merge {
+    if let Some(tiny_bytes) = tiny_bytes {
         let known: BTreeSet<DatafileId> = chosen.iter().copied().collect();
-        for datafile in too_many(datafiles, datafile_bytes) {
+        for datafile in too_many(datafiles, datafile_bytes, tiny_bytes) {
             if !known.contains(&datafile.id) && fits(datafile) {
                 chosen.push(datafile.id);
             }
@@ -195,14 +224,14 @@ fn choose_within(
 }
 
 /// Returns the small datafiles that are merged because of their number.
-fn too_many(datafiles: &[DatafileUse], datafile_bytes: u64) -> Vec<&DatafileUse> {
+fn too_many(datafiles: &[DatafileUse], datafile_bytes: u64, tiny_bytes: u64) -> Vec<&DatafileUse> {
     let is_small = |datafile: &&DatafileUse| datafile.bytes < datafile_bytes / SMALL_PART;
     let mut small: Vec<_> = datafiles.iter().filter(is_small).collect();
     if let Some(excess @ TINY_MAX..) = small.len().checked_sub(SMALL_MAX) {
         small.sort_by_key(|datafile| datafile.bytes);
         small.truncate(excess);
     } else {
-        small.retain(|datafile| datafile.bytes < TINY_BYTES);
+        small.retain(|datafile| datafile.bytes < tiny_bytes);
     }
     match small.len() >= TINY_MAX {
         true => worth_merging(small),
@@ -373,5 +402,22 @@ mod tests {
             once.dedup();
             prop_assert_eq!(once.len(), chosen.len());
         }
+    }
+
+    #[test]
+    fn across_homes_a_rewrite_frees_more_than_it_sends() {
+        let sized = |id, bytes, live_bytes| DatafileUse {
+            id: DatafileId(id),
+            bytes,
+            live_bytes,
+        };
+        let mut all =
+            Vec::from_iter((1..10).map(|tenths| sized(tenths, 60 << 20, tenths * (6 << 20))));
+        all.extend((100..200).map(|id| sized(id, 100_000, 100_000)));
+        assert!(choose(&all, 64 << 20, u64::MAX, Pressure::AtRest).len() > 104);
+        assert_eq!(
+            choose_across_homes(&all, 64 << 20, u64::MAX, false),
+            [1, 2, 3, 4].map(DatafileId)
+        );
     }
 }

@@ -86,7 +86,11 @@ impl Compaction {
                 && search.finished_at != Some(sequence)
                 && self.may_scan(search.last_scan, share)
         };
-        if !is_due || !self.may_copy() || self.volume_store.space().is_some_and(VolumeSpace::is_low)
+        // A join frees no space.
+        if !is_due
+            || !self.may_copy()
+            || self.volume_store.spares_link()
+            || self.volume_store.space().is_some_and(VolumeSpace::is_low)
         {
             return Ok(false);
         }
