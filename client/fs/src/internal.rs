@@ -3,6 +3,7 @@
 pub use crate::filesystem::lost::LOST_XATTR;
 pub use crate::filesystem::objects::{OBJECT_XATTR, SETTER_XATTR, UMASK_XATTR};
 pub use crate::local_file::{ACCESS_ACL, DEFAULT_ACL, Lacking, LocalAttributes, LocalFile, Xattrs};
+pub use crate::memtables::make_room_in_memtable;
 pub use crate::namespace::extents::LOST_DATAFILE;
 pub use crate::namespace::feed::{FeedPosition, KnownPaths, PathEvent, PositionError};
 pub use crate::namespace::fragments::Fragment;

@@ -9,6 +9,7 @@ pub mod filesystem;
 #[doc(hidden)]
 pub mod internal;
 mod local_file;
+mod memtables;
 pub mod namespace;
 pub mod read_ahead;
 pub mod reserve;

@@ -2,16 +2,13 @@
 
 use fjall::config::PartitioningPolicy;
 use fjall::{Database, Keyspace, KeyspaceCreateOptions, Slice};
+use qsfs_fs::internal::make_room_in_memtable;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::ops::RangeBounds;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU64, Ordering};
 
 const CACHE_BYTES: u64 = 16 << 20;
-const MEMTABLE_BYTES: u64 = 8 << 20;
-/// What a row takes in a memtable, apart from its key and its value.
-const ROW_BYTES: usize = 100;
 /// The least that fjall accepts.
 const JOURNAL_BYTES_MAX: u64 = 64 << 20;
 const OPEN_FILES_MAX: usize = 64;
@@ -28,9 +25,7 @@ pub struct ScratchError {
 pub struct ScratchTable {
     rows: Keyspace,
     dir: PathBuf,
-    /// What the rows that were inserted so far would take in memory.
-    inserted_bytes: AtomicU64,
-    _database: Database,
+    database: Database,
 }
 
 impl ScratchTable {
@@ -57,8 +52,7 @@ impl ScratchTable {
             Ok(Self {
                 rows,
                 dir: dir.to_owned(),
-                inserted_bytes: AtomicU64::new(0),
-                _database: database,
+                database,
             })
         };
         open().map_err(|error| failed(dir, error))
@@ -67,17 +61,9 @@ impl ScratchTable {
     /// Adds a row, or replaces the row with this key.
     pub fn insert(&self, key: &[u8], value: &impl Serialize) -> Result<(), ScratchError> {
         let value = postcard::to_stdvec(value).expect("plain data always encodes");
-        let bytes = (key.len() + value.len() + ROW_BYTES) as u64;
-        let inserted = self.rows.insert(key, value);
-        inserted.map_err(|error| failed(&self.dir, error))?;
-        // fjall would leave this to its thread, and ask it again with each row. The memtable then grows without limit
-        // during a compaction, and the requests can fill the queue of that thread so that it blocks for ever.
-        let before = self.inserted_bytes.fetch_add(bytes, Ordering::Relaxed);
-        if before / MEMTABLE_BYTES != (before + bytes) / MEMTABLE_BYTES {
-            let rotated = self.rows.rotate_memtable();
-            rotated.map_err(|error| failed(&self.dir, error))?;
-        }
-        Ok(())
+        make_room_in_memtable(&self.database, &self.rows)
+            .and_then(|()| self.rows.insert(key, value))
+            .map_err(|error| failed(&self.dir, error))
     }
 
     /// Returns the value of the row with this key, if there is such a row.

@@ -299,7 +299,9 @@ impl NamespaceTable {
     /// Every scan must step over them, and a quiet volume would collect them for a year before the memtable is full.
     pub(super) fn drop_former_values(&self) {
         // After a failure, the next write fails too, and that is handled.
-        if let Ok(base) = self.base() {
+        if let Ok(base) = self.base()
+            && base.rows.sealed_memtable_count() == 0
+        {
             let _ = base.rows.rotate_memtable();
         }
     }

@@ -7,6 +7,7 @@
 //! meta row is written.
 
 use super::{KeyRange, Layer, TableError, storage};
+use crate::memtables::{MEMTABLE_BYTES, make_room_in_memtable};
 use crate::namespace::rows::{self, META_KEY};
 use fjall::config::PartitioningPolicy;
 use fjall::{Database, Keyspace, KeyspaceCreateOptions, Slice};
@@ -17,8 +18,6 @@ use std::path::Path;
 const FIRST_NAME: &str = "rows";
 /// Size of fjall's block cache.
 const CACHE_BYTES: u64 = 32 << 20;
-/// Size of fjall's memtable.
-const MEMTABLE_BYTES: u64 = 8 << 20;
 /// Maximum number of files that fjall keeps open.
 const OPEN_FILES_MAX: usize = 128;
 /// The disk counts as full if it has less free space than this. This much is enough to write a layer and a memtable.
@@ -99,8 +98,10 @@ impl Base {
             .map_err(storage("delete replaced rows"))
     }
 
-    /// Writes a layer atomically.
+    /// Writes a layer atomically. This waits while fjall is behind with its memtables.
     pub(super) fn write(&self, layer: &Layer) -> Result<(), TableError> {
+        let failed = storage("write the namespace store");
+        make_room_in_memtable(&self.db, &self.rows).map_err(&failed)?;
         let mut batch = self.db.batch();
         for (key, value) in layer {
             match value {
@@ -108,7 +109,7 @@ impl Base {
                 None => batch.remove(&self.rows, key.as_slice()),
             }
         }
-        batch.commit().map_err(storage("write the namespace store"))
+        batch.commit().map_err(failed)
     }
 
     /// Writes rows with ascending keys directly to a new file, which is much faster than writing them as a layer.
