@@ -86,6 +86,8 @@ pub const TRY_AGAIN_FOR: Duration = Duration::from_secs(8);
 pub const HEDGE_AFTER: Duration = Duration::from_millis(1_500);
 /// Limit on the groups of chunks that are decrypted ahead of a sequential reader.
 pub const READ_AHEAD_CHUNKS: u32 = 6;
+/// The limit on the buffers that are kept for the next decoded groups.
+const SPARE_BYTES_MAX: usize = 8 << 20;
 /// Limit on the groups of chunks that read-ahead fetches or decrypts at the same time, for all readers together.
 pub const READ_AHEAD_MAX: usize = 12;
 
@@ -237,7 +239,7 @@ impl Fetcher {
             object_flights: Flights::default(),
             record_flights: Flights::default(),
             chunks: Mutex::new(ByteCache::new(CHUNK_CACHE_BYTES)),
-            group_buffers: SpareBuffers::new(READ_AHEAD_CHUNKS as usize),
+            group_buffers: SpareBuffers::new(SPARE_BYTES_MAX),
             chunk_flights: Flights::default(),
             cache: OnceLock::new(),
             first_reads: Mutex::default(),

@@ -18,7 +18,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 pub const MEMORY_BYTES_MAX: u64 = 66 << 20;
 
 /// The buffers of groups that were pushed, for the groups of the next datafile.
-pub(super) static GROUP_BUFFERS: SharedSpareBuffers = SharedSpareBuffers::new(64);
+pub(super) static GROUP_BUFFERS: SharedSpareBuffers = SharedSpareBuffers::new(32 << 20);
 
 static SERIAL: AtomicU64 = AtomicU64::new(0);
 
@@ -125,7 +125,7 @@ mod tests {
 
     #[test]
     fn a_compressed_group_frees_its_buffer_at_once_and_a_full_one_after_the_push() {
-        let (spool, spare) = (Spool::Memory(RwLock::default()), SpareBuffers::new(4));
+        let (spool, spare) = (Spool::Memory(RwLock::default()), SpareBuffers::new(4 << 20));
         let group = |byte| vec![byte; GROUP_BYTES as usize];
         let mut compressed = group(1);
         compressed.truncate(2);

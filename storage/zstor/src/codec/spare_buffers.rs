@@ -4,9 +4,12 @@
 use bytes::Bytes;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 
+/// The limit on the number of buffers in a set, however small they are.
+const BUFFERS_MAX: usize = 64;
+
 #[derive(Debug)]
 struct Buffers {
-    limit: usize,
+    bytes_max: usize,
     kept: Mutex<Vec<Vec<u8>>>,
 }
 
@@ -15,10 +18,10 @@ struct Buffers {
 pub struct SpareBuffers(Arc<Buffers>);
 
 impl SpareBuffers {
-    /// Creates an empty set that keeps at most `limit` buffers.
-    pub fn new(limit: usize) -> Self {
+    /// Creates an empty set that keeps buffers with at most this much memory in all.
+    pub fn new(bytes_max: usize) -> Self {
         Self(Arc::new(Buffers {
-            limit,
+            bytes_max,
             kept: Mutex::default(),
         }))
     }
@@ -36,7 +39,8 @@ impl SpareBuffers {
     /// Keeps a buffer for a later [`Self::take`], or frees it if the limit is reached.
     pub fn give_back(&self, buffer: Vec<u8>) {
         let mut kept = self.0.kept.lock().unwrap_or_else(PoisonError::into_inner);
-        if kept.len() < self.0.limit {
+        let kept_bytes: usize = kept.iter().map(Vec::capacity).sum();
+        if kept.len() < BUFFERS_MAX && kept_bytes + buffer.capacity() <= self.0.bytes_max {
             kept.push(buffer);
         }
     }
@@ -54,15 +58,15 @@ impl SpareBuffers {
 /// an idle process keeps none.
 #[derive(Debug)]
 pub struct SharedSpareBuffers {
-    limit: usize,
+    bytes_max: usize,
     in_use: Mutex<Weak<Buffers>>,
 }
 
 impl SharedSpareBuffers {
-    /// At most `limit` buffers will be kept.
-    pub const fn new(limit: usize) -> Self {
+    /// The kept buffers will take at most this much memory.
+    pub const fn new(bytes_max: usize) -> Self {
         Self {
-            limit,
+            bytes_max,
             in_use: Mutex::new(Weak::new()),
         }
     }
@@ -70,7 +74,8 @@ impl SharedSpareBuffers {
     /// Returns the buffers of the jobs in progress, or an empty set if there is no such job.
     pub fn join(&self) -> SpareBuffers {
         let mut in_use = self.in_use.lock().unwrap_or_else(PoisonError::into_inner);
-        let spare = (in_use.upgrade()).map_or_else(|| SpareBuffers::new(self.limit), SpareBuffers);
+        let spare =
+            (in_use.upgrade()).map_or_else(|| SpareBuffers::new(self.bytes_max), SpareBuffers);
         *in_use = Arc::downgrade(&spare.0);
         spare
     }
@@ -101,12 +106,23 @@ mod tests {
 
     #[test]
     fn a_lent_buffer_is_reused_only_when_nothing_refers_to_it() {
-        let spare = SpareBuffers::new(1);
+        let spare = SpareBuffers::new(7);
         let part = spare.lend(vec![7; 4]).slice(1..2);
         assert_eq!(spare.take(4), [0; 4]);
         drop(part);
         spare.give_back(vec![8; 4]);
         assert_eq!([spare.take(5), spare.take(1)], [&[7, 7, 7, 7, 0][..], &[0]]);
+    }
+
+    #[test]
+    fn a_short_buffer_counts_with_all_its_memory() {
+        let spare = SpareBuffers::new(100);
+        for byte in [1, 2] {
+            let mut buffer = vec![byte; 60];
+            buffer.truncate(1);
+            spare.give_back(buffer);
+        }
+        assert_eq!([spare.take(1), spare.take(1)], [[1], [0]]);
     }
 
     #[test]

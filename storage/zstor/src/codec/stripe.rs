@@ -18,8 +18,8 @@ use crate::piece::{PIECE_HEADER_BYTES, PieceHeader, PieceKey, finish_piece};
 use crate::record::{EncodingRecord, Shard, ShardState};
 use bytes::Bytes;
 
-/// The buffers of pieces that were sent. A push has up to 48 pieces in memory.
-static PIECE_BUFFERS: SharedSpareBuffers = SharedSpareBuffers::new(48);
+/// The buffers of pieces that were sent, for the pieces of the next rows.
+static PIECE_BUFFERS: SharedSpareBuffers = SharedSpareBuffers::new(24 << 20);
 
 /// Sizes that do not describe a stripe.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
