@@ -15,8 +15,8 @@ mod workload;
 pub use checker::{SharedRule, SharedViolation};
 pub use mounts::{SharedMountFault, run_on_mounts};
 pub use simulation::{
-    SimulatedMountFault, simulate_full_volume, simulate_mounts, simulate_recalls,
-    simulate_write_behind,
+    SimulatedMountFault, simulate_finished_tree, simulate_full_volume, simulate_mounts,
+    simulate_recalls, simulate_write_behind,
 };
 
 use history::MountRecorder;

@@ -3,8 +3,8 @@
 //! `QSFS_SHARED_SEEDS=FIRST..END` replaces the usual seeds, and `RUST_LOG=info` shows what the mounts log.
 
 use qsfs_jepsen_tests::shared::{
-    SharedRule, SharedRun, SimulatedMountFault, simulate_full_volume, simulate_mounts,
-    simulate_recalls, simulate_write_behind,
+    SharedRule, SharedRun, SimulatedMountFault, simulate_finished_tree, simulate_full_volume,
+    simulate_mounts, simulate_recalls, simulate_write_behind,
 };
 use qsfs_shared::SeededBug;
 use std::ops::Range;
@@ -126,6 +126,17 @@ fn a_queue_that_is_overtaken_skipped_or_repeated_is_caught() {
 #[test]
 fn a_full_volume_loses_no_moved_file_and_can_be_emptied() {
     assert_sound(simulate_full_volume);
+}
+
+/// Each call of `ls -l` asked the owner, for as long as it kept the tree.
+#[test]
+fn a_finished_tree_is_listed_with_few_questions_and_shows_the_next_change() {
+    assert_sound(simulate_finished_tree);
+    assert_caught_as(
+        SeededBug::BreaksDelegation,
+        simulate_finished_tree,
+        "the listing after a change",
+    );
 }
 
 /// Fails unless some run with this bug has a violation with this text.

@@ -14,7 +14,7 @@ mod settlement;
 mod workload;
 
 use crate::host::{SharedHost, StagedData};
-use crate::protocol::{Answer, Reply, ToMount};
+use crate::protocol::{Answer, Delegation, OwnerAnswer, Reply, ToMount};
 use crate::recent_records::RecentRecords;
 use lock_queue::LockQueue;
 use members::Member;
@@ -84,7 +84,8 @@ struct MemberLink {
     outbox: mpsc::UnboundedSender<ToMount>,
     /// The data that the mount has uploaded and not dropped yet, by the number of its request.
     staged: Mutex<HashMap<u64, StagedData>>,
-    questions: Questions,
+    questions: Questions<OwnerAnswer>,
+    delegations: Questions<Option<Delegation>>,
     /// The inodes that the queue of the mount has created since the mount last asked to own a directory.
     queued_inodes: AtomicU32,
     closed: CancellationToken,

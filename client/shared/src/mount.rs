@@ -3,6 +3,7 @@
 mod calls;
 mod catching_up;
 mod contact;
+mod delegations;
 mod files;
 mod link;
 mod locking;
@@ -38,6 +39,7 @@ use crate::protocol::Request;
 use crate::recent_records::RecentRecords;
 use calls::CallSlots;
 use contact::Contact;
+use delegations::Delegations;
 use files::OpenFiles;
 use parking_lot::{Mutex, RwLock};
 use programs::LostLocks;
@@ -129,6 +131,7 @@ pub struct SharedMount {
     slots: CallSlots,
     write_behind: WriteBehind,
     recall_waits: RecallWaits,
+    delegations: Delegations,
     /// One permit for each byte that may still be buffered.
     buffer_room: Arc<Semaphore>,
 }
@@ -201,6 +204,7 @@ impl SharedMount {
             slots: CallSlots::default(),
             write_behind: WriteBehind::default(),
             recall_waits: RecallWaits::default(),
+            delegations: Delegations::default(),
             buffer_room: Arc::new(Semaphore::new(options.buffered_bytes_max())),
         })
     }

@@ -14,6 +14,7 @@ use qsfs_fs::filesystem::WriteRange;
 use qsfs_fs::namespace::{Action, Attributes, Ino, MountId, Time};
 use qsfs_zstor::id::{ClientId, DatafileId};
 use serde::{Deserialize, Serialize};
+use std::ops::Range;
 use std::time::Duration;
 
 /// The greatest number of bytes in one upload: a complete batch of writes.
@@ -30,6 +31,8 @@ pub(crate) const READ_BYTES_MAX: u32 = 2 << 20;
 /// The result of [`Request::Settle`] from a leader that knows [`Request::AskOwner`] and [`Call::Free`]. Older leaders
 /// answer 0. The mount then sends [`ToLeader::KnowsQuestions`].
 pub(crate) const KNOWS_QUESTIONS: u64 = 1;
+/// The same from a leader that also knows [`Request::Delegation`], which version 0.9.0 lacks.
+pub(crate) const KNOWS_DELEGATIONS: u64 = 2;
 
 /// What a mount sends.
 #[derive(Debug, Serialize, Deserialize)]
@@ -57,6 +60,21 @@ pub(crate) enum ToLeader {
     KnowsQuestions,
     /// The answer to the question with this number.
     OwnerAnswer(u64, OwnerAnswer),
+    /// The mount answers [`ToMount::Delegate`].
+    KnowsDelegations,
+    /// The answer to the request with this number. It is `None` if programs work in the tree.
+    Delegation(u64, Option<Delegation>),
+}
+
+/// The promise of an owner not to change a tree for a moment, so that a reader may trust its own replica.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct Delegation {
+    /// For how long the promise holds, from the request on.
+    pub(crate) time: Duration,
+    /// The replica must have the queue up to this position.
+    pub(crate) position: u64,
+    /// The inodes that later operations of the queue may change. The reader must still ask about them.
+    pub(crate) queued: Vec<Range<u64>>,
 }
 
 /// Asks the owner of a tree what it has queued for an inode, or for a name in that inode.
@@ -147,6 +165,8 @@ pub(crate) enum Request {
     Recall(Vec<Ino>, ExpiredOwner),
     /// Passes a question to the owner of a tree. The answer is [`Answer::Done`] if no living mount owns it any more.
     AskOwner(OwnerQuestion),
+    /// Asks the owner of the tree with this root for a delegation of at most this time.
+    Delegation(Ino, Duration),
 }
 
 /// What a recall does with the tree of a mount that has expired.
@@ -297,6 +317,8 @@ pub(crate) enum ToMount {
     Recall(Ino),
     /// Another mount wants to read in a tree of this mount. The number identifies the question.
     Question(u64, OwnerQuestion),
+    /// Passes [`Request::Delegation`] on. The number identifies the request.
+    Delegate(u64, Ino, Duration),
 }
 
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
@@ -360,6 +382,7 @@ pub(crate) enum Answer {
     Lost(Option<Ino>),
     /// What the owner on the machine with this name has answered.
     Owner(Box<OwnerAnswer>, String),
+    Delegation(Delegation),
 }
 
 impl Answer {

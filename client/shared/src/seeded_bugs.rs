@@ -38,6 +38,9 @@ pub enum SeededBug {
     /// A mount reads in the tree of another mount without asking the owner.
     #[doc(hidden)]
     ReadsPrefix,
+    /// The owner of a tree changes it although a reader has a delegation.
+    #[doc(hidden)]
+    BreaksDelegation,
 }
 
 #[cfg(feature = "seeded-bugs")]

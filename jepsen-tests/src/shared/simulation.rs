@@ -8,6 +8,7 @@
 //! that wait for one `watch` channel, so two runs with one seed may differ.
 
 mod cluster;
+mod finished_tree;
 mod full_volume;
 mod host;
 mod machine;
@@ -120,6 +121,12 @@ pub fn simulate_recalls(delay: Duration, seed: u64) -> SharedRun {
 #[doc(hidden)]
 pub fn simulate_full_volume(seed: u64) -> SharedRun {
     run_simulation(seed, true, MountSimulation::fill_and_empty)
+}
+
+/// Lists a tree whose owner has finished its work, and lists it again after a further change.
+#[doc(hidden)]
+pub fn simulate_finished_tree(seed: u64) -> SharedRun {
+    run_simulation(seed, true, MountSimulation::list_finished_tree)
 }
 
 /// Runs the usual programs while `disturb` causes faults.

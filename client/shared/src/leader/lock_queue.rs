@@ -167,6 +167,7 @@ mod tests {
             outbox,
             staged: Default::default(),
             questions: crate::leader::questions::Questions::new(),
+            delegations: crate::leader::questions::Questions::new(),
             queued_inodes: 0.into(),
             closed: Default::default(),
         });

@@ -130,6 +130,7 @@ impl Leader {
             outbox,
             staged: Mutex::default(),
             questions: Questions::new(),
+            delegations: Questions::new(),
             queued_inodes: 0.into(),
             closed: self.stopped.child_token(),
         });

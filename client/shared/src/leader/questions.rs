@@ -1,8 +1,9 @@
 //! Passes the questions of readers to the owners of trees, and their answers back.
 
 use super::Leader;
-use crate::protocol::{Answer, ExpiredOwner, OwnerAnswer, OwnerQuestion, ToMount};
+use crate::protocol::{Answer, Delegation, ExpiredOwner, OwnerQuestion, ToMount};
 use parking_lot::Mutex;
+use qsfs_fs::namespace::Ino;
 use std::collections::HashMap;
 use std::time::Duration;
 use tokio::sync::oneshot;
@@ -13,20 +14,19 @@ const INTRODUCTION_WAIT_MAX: Duration = Duration::from_secs(5);
 /// A question without an answer for this long is asked again.
 const ANSWER_WAIT_MAX: Duration = Duration::from_secs(5);
 
-/// The questions that were sent on one link.
-pub(super) struct Questions {
+/// The questions of one kind that were sent on one link. Their answers have the type `T`.
+pub(super) struct Questions<T> {
     linked_at: Instant,
     /// `None` until the mount has said that it knows questions.
-    open: Mutex<Option<OpenQuestions>>,
+    open: Mutex<Option<OpenQuestions<T>>>,
 }
 
-#[derive(Default)]
-struct OpenQuestions {
+struct OpenQuestions<T> {
     last_number: u64,
-    waiting: HashMap<u64, oneshot::Sender<OwnerAnswer>>,
+    waiting: HashMap<u64, oneshot::Sender<T>>,
 }
 
-impl Questions {
+impl<T> Questions<T> {
     pub(super) fn new() -> Self {
         Self {
             linked_at: Instant::now(),
@@ -35,11 +35,14 @@ impl Questions {
     }
 
     pub(super) fn allow(&self) {
-        self.open.lock().get_or_insert_default();
+        self.open.lock().get_or_insert_with(|| OpenQuestions {
+            last_number: 0,
+            waiting: HashMap::new(),
+        });
     }
 
     /// Returns the number of a new question and the receiver of its answer, if the mount knows questions.
-    fn begin(&self) -> Option<(u64, oneshot::Receiver<OwnerAnswer>)> {
+    fn begin(&self) -> Option<(u64, oneshot::Receiver<T>)> {
         let mut open = self.open.lock();
         let open = open.as_mut()?;
         let (sender, receiver) = oneshot::channel();
@@ -49,7 +52,7 @@ impl Questions {
         Some((open.last_number, receiver))
     }
 
-    pub(super) fn deliver(&self, number: u64, answer: OwnerAnswer) {
+    pub(super) fn deliver(&self, number: u64, answer: T) {
         let mut open = self.open.lock();
         if let Some(waiting) = open.as_mut().and_then(|open| open.waiting.remove(&number)) {
             // The reader may have stopped waiting.
@@ -59,6 +62,18 @@ impl Questions {
 }
 
 impl Leader {
+    /// Returns `None` if the owner refuses, does not answer, or does not know delegations.
+    pub(super) async fn ask_for_delegation(&self, root: Ino, time: Duration) -> Option<Delegation> {
+        let tree = self.filesystem.namespace().owners().of(root)?;
+        let link = self.state.lock().members.get(&tree.mount)?.link.clone()?;
+        let (number, answer) = link.delegations.begin()?;
+        link.send(ToMount::Delegate(number, root, time));
+        let answer = link
+            .closed
+            .run_until_cancelled(timeout(ANSWER_WAIT_MAX, answer));
+        answer.await?.ok()?.ok()?
+    }
+
     pub(super) async fn ask_owner(&self, question: OwnerQuestion) -> Answer {
         if !self.has_lease() {
             return Answer::Again;

@@ -4,7 +4,7 @@ use super::lock_queue::{LockQueue, LockRequest};
 use super::{Leader, MemberLink};
 use crate::connection::{self, Connection, ConnectionError, Receiver, Sender, Side};
 use crate::protocol::{
-    Answer, BULK_KEEPALIVE, Hello, KNOWS_QUESTIONS, Reply, Request, ToLeader, ToMount,
+    Answer, BULK_KEEPALIVE, Hello, KNOWS_DELEGATIONS, Reply, Request, ToLeader, ToMount,
     UPLOAD_BYTES_MAX,
 };
 use futures::StreamExt;
@@ -178,6 +178,8 @@ impl Leader {
                 ToLeader::KeepAlive => {}
                 ToLeader::KnowsQuestions => link.questions.allow(),
                 ToLeader::OwnerAnswer(number, answer) => link.questions.deliver(number, answer),
+                ToLeader::KnowsDelegations => link.delegations.allow(),
+                ToLeader::Delegation(number, answer) => link.delegations.deliver(number, answer),
                 ToLeader::Offer(offer) => {
                     self.update_member(link, |member| member.offer = offer);
                 }
@@ -260,7 +262,7 @@ impl Leader {
             }
             Request::Settle => {
                 self.settle_now();
-                Answer::Done(KNOWS_QUESTIONS)
+                Answer::Done(KNOWS_DELEGATIONS)
             }
             Request::Command(command) => {
                 return self.answer_later(link, number, async move |leader, _| {
@@ -288,6 +290,12 @@ impl Leader {
             Request::AskOwner(question) => {
                 return self.answer_later(link, number, async move |leader, _| {
                     leader.ask_owner(question).await
+                });
+            }
+            Request::Delegation(root, time) => {
+                return self.answer_later(link, number, async move |leader, _| {
+                    let granted = leader.ask_for_delegation(root, time).await;
+                    granted.map_or(Answer::Done(0), Answer::Delegation)
                 });
             }
             Request::Leave => match self.remove_member(link).await {

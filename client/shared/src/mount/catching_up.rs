@@ -1,7 +1,8 @@
 //! Lets programs see all that the owner of a tree has queued there, without ending the ownership.
 //!
 //! A read in a tree of another mount asks the owner for the last queued operation on what it reads, and waits until the
-//! replica has that operation. Attributes come with the answer, so `stat` waits for no data.
+//! replica has that operation. Attributes come with the answer, so `stat` waits for no data. A tree at rest needs no
+//! questions while the reader has a [delegation](super::delegations).
 
 use super::calls::failure;
 use super::replica::Subject;
@@ -141,6 +142,16 @@ impl SharedMount {
                 Some(QueueState::Sent | QueueState::Unknown) => return Ok(NOTHING_QUEUED),
                 None => {}
             }
+            let progress = namespace
+                .queue_progress(tree.mount)
+                .map_err(FsError::from)?;
+            if !matches!(need, Need::Tree)
+                && self
+                    .delegations
+                    .cover(tree.root, ino, progress, self.host.now())
+            {
+                return Ok(NOTHING_QUEUED);
+            }
             drop(replica);
             let Some((answer, host_name)) = self.ask_owner(tree, &question).await? else {
                 continue;
@@ -190,7 +201,8 @@ impl SharedMount {
         if link.knows_questions.get() != Some(&true) {
             return Ok(None);
         }
-        let Some(reply) = link.ask(Request::AskOwner(question.clone())).await else {
+        let asking = link.ask(Request::AskOwner(question.clone()));
+        let Some(reply) = self.ask_in_series(tree.root, asking).await else {
             return Ok(None);
         };
         match reply.answer {

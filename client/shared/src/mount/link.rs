@@ -8,8 +8,8 @@ use crate::connection::{self, Connection, ConnectionError, Receiver, Sender, Sid
 use crate::host::Lane;
 use crate::leader::Leader;
 use crate::protocol::{
-    Answer, BULK_KEEPALIVE, Call, Hello, KNOWS_QUESTIONS, LeadOffer, OpenOrphans, QueueOrder,
-    Refusal, Reply, Request, ToLeader, ToMount, Welcome,
+    Answer, BULK_KEEPALIVE, Call, Hello, KNOWS_DELEGATIONS, KNOWS_QUESTIONS, LeadOffer,
+    OpenOrphans, QueueOrder, Refusal, Reply, Request, ToLeader, ToMount, Welcome,
 };
 use parking_lot::Mutex;
 use qsfs_fs::filesystem::FileSystem;
@@ -41,7 +41,7 @@ const SILENT_ROUND_TRIPS: u32 = 4;
 /// A program may open a file for this long after the kernel has looked its name up, and still finds the file.
 const OPEN_DELAY_MAX: Duration = Duration::from_secs(1);
 /// A read lease ends earlier by `1 / DRIFT_PART` of its length, in case the clocks run at different speeds.
-const DRIFT_PART: u32 = 50;
+pub(super) const DRIFT_PART: u32 = 50;
 /// The pauses between two questions whether an older mount still runs.
 const VERSIONS_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(60));
 /// A mount measures its uplink no sooner than this after a link has begun, so that it does not disturb a failover.
@@ -75,6 +75,8 @@ pub(super) struct Link {
     pub(super) is_recent: AtomicBool,
     /// Whether the leader knows [`Request::AskOwner`]. It is unset until the leader has said so.
     pub(super) knows_questions: OnceLock<bool>,
+    /// Whether the leader knows [`Request::Delegation`].
+    pub(super) knows_delegations: AtomicBool,
     pub(super) closed: CancellationToken,
 }
 
@@ -266,6 +268,7 @@ impl SharedMount {
             is_paused: AtomicBool::default(),
             is_recent: filesystem.namespace().has_format_of_owners().into(),
             knows_questions: OnceLock::new(),
+            knows_delegations: AtomicBool::new(false),
             closed: CancellationToken::new(),
         });
         let _close = link.closed.drop_guard_ref();
@@ -361,6 +364,9 @@ impl SharedMount {
                         self.answer_question(&question),
                     ));
                 }
+                ToMount::Delegate(number, root, time) => {
+                    link.send(ToLeader::Delegation(number, self.delegate(root, time)));
+                }
                 ToMount::Pong(lease) => drop(pongs.try_send(lease)),
                 ToMount::Reply(number, reply) => {
                     // The lock is noted here, so that the next link reclaims it even if its program has not run yet.
@@ -437,6 +443,10 @@ impl SharedMount {
         let knows_questions = matches!(reply.answer, Answer::Done(KNOWS_QUESTIONS..));
         if knows_questions {
             link.send(ToLeader::KnowsQuestions);
+        }
+        if matches!(reply.answer, Answer::Done(KNOWS_DELEGATIONS..)) {
+            link.send(ToLeader::KnowsDelegations);
+            link.knows_delegations.store(true, Ordering::Relaxed);
         }
         self.update(|_| link.knows_questions.get_or_init(|| knows_questions));
         let mut backoff = VERSIONS_BACKOFF;

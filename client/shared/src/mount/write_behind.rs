@@ -13,6 +13,7 @@
 mod aside;
 mod blocked;
 mod calls;
+mod delegating;
 mod export;
 mod frames;
 mod ownership;
@@ -112,6 +113,8 @@ struct Tree {
     queued_at: Duration,
     /// Until when the kernel may have names or attributes in its cache.
     cached_until: Duration,
+    /// Until when readers on other machines rely on the tree not to change.
+    delegated_until: Duration,
     /// When a change has last asked for the tree.
     recalled_at: Option<Duration>,
     /// Whether a program here has emptied the root and is removing it, so that blocked work there is of no use.
@@ -141,6 +144,7 @@ impl Tree {
             changed_at: Duration::ZERO,
             queued_at: Duration::ZERO,
             cached_until: Duration::ZERO,
+            delegated_until: Duration::ZERO,
             recalled_at: None,
             is_removed: false,
             may_have_removed_source: true,

@@ -24,10 +24,10 @@ const REMOVAL_ATTEMPTS: usize = 3;
 type Result<T> = std::result::Result<T, SharedError>;
 
 /// The commands of a user on one machine. All directories are in the root.
-struct Shell(Arc<SimulatedKernel>);
+pub(super) struct Shell(pub(super) Arc<SimulatedKernel>);
 
 impl Shell {
-    async fn find(&self, parent: Ino, name: &str) -> Result<Ino> {
+    pub(super) async fn find(&self, parent: Ino, name: &str) -> Result<Ino> {
         let found = self.0.mount.lookup(parent, name.as_bytes()).await?;
         Ok(found.ok_or(SharedError::Refused(libc::ENOENT))?.ino)
     }
@@ -41,7 +41,7 @@ impl Shell {
     }
 
     /// Writes files whose names are numbers into a new directory. With `from`, they are copies.
-    async fn fill(&self, name: &str, count: usize, from: Option<Ino>) -> Result<()> {
+    pub(super) async fn fill(&self, name: &str, count: usize, from: Option<Ino>) -> Result<()> {
         let directory = self
             .create(Ino::ROOT, name, NewFile::Directory(0o755.into()))
             .await?;
@@ -93,7 +93,7 @@ impl Shell {
 }
 
 impl MountSimulation {
-    fn start_command<F>(
+    pub(super) fn start_command<F>(
         &self,
         machine: usize,
         command: impl FnOnce(Shell) -> F,
@@ -107,8 +107,7 @@ impl MountSimulation {
             .spawn(command(Shell(Arc::clone(&machine.kernel))))
     }
 
-    pub(super) fn fill_and_empty(&mut self) -> anyhow::Result<()> {
-        self.world.cluster.lock().file_bytes_max = Some((FITTING_FILES * FILE_BYTES) as u64);
+    pub(super) fn start_idle_machines(&mut self) -> anyhow::Result<()> {
         for _ in 0..MACHINES {
             let machine = self.add_machine();
             let mount = Arc::clone(&machine.kernel.mount);
@@ -117,7 +116,12 @@ impl MountSimulation {
                 .spawn(async move { mount.until_ready().await });
             self.finish("the start of a mount", vec![starting], STALL_MAX)?;
         }
-        self.run_for(1_000..2_000)?;
+        self.run_for(1_000..2_000)
+    }
+
+    pub(super) fn fill_and_empty(&mut self) -> anyhow::Result<()> {
+        self.world.cluster.lock().file_bytes_max = Some((FITTING_FILES * FILE_BYTES) as u64);
+        self.start_idle_machines()?;
         let preparing = self.start_command(1, async |shell| {
             shell.fill("old", MOVED_FILES, None).await?;
             shell.0.mount.recall_all().await

@@ -15,6 +15,7 @@ use crate::mount::programs::calling_thread;
 use crate::mount::space_waits::Waiter;
 use crate::mount::{FileHandle, Result, SharedMount, Subject, WriteMode};
 use crate::protocol::Call;
+use crate::seeded_bugs::SeededBug;
 use qsfs_fs::filesystem::{AttributeChange, Caller, FileSystem, FsError};
 use qsfs_fs::internal::Owners;
 use qsfs_fs::namespace::{Ino, Operation, Time};
@@ -87,6 +88,8 @@ enum Hindrance {
     /// The leader must make it.
     TreeEnds,
     NoInodes,
+    /// Readers have a delegation for this much longer.
+    Delegated(Duration),
 }
 
 impl SharedMount {
@@ -259,6 +262,10 @@ impl SharedMount {
                 }
                 Ok(outcome) => return outcome.map(Some),
                 Err(Hindrance::TreeEnds) => {}
+                Err(Hindrance::Delegated(time)) => {
+                    tokio::time::sleep(time).await;
+                    continue;
+                }
                 Err(Hindrance::NoInodes) => {
                     let inodes = u32::try_from(3 * reserved)
                         .unwrap_or(u32::MAX)
@@ -284,16 +291,17 @@ impl SharedMount {
         let (behind, namespace) = (&self.write_behind, own.filesystem.namespace());
         let _changing = behind.changing.lock();
         let (queue, next_ino) = {
-            let state = behind.state.lock();
-            let tree = state
-                .trees
-                .get(&own.root)
-                .filter(|tree| tree.stage == Stage::Active);
-            state
-                .queue
-                .clone()
-                .zip(tree.map(|tree| tree.next_ino))
-                .ok_or(Hindrance::TreeEnds)?
+            let state = &mut *behind.state.lock();
+            let tree = state.trees.get_mut(&own.root);
+            let tree = tree.filter(|tree| tree.stage == Stage::Active);
+            let (queue, tree) = state.queue.clone().zip(tree).ok_or(Hindrance::TreeEnds)?;
+            let delegated = tree.delegated_until.saturating_sub(self.host.now());
+            if !delegated.is_zero() && !SeededBug::BreaksDelegation.is_seeded() {
+                // This prevents a further delegation.
+                tree.changed_at = tree.delegated_until;
+                return Err(Hindrance::Delegated(delegated));
+            }
+            (queue, tree.next_ino)
         };
         let may_create = matches!(demand, Demand::Creation);
         if may_create {

@@ -78,6 +78,10 @@ struct Contents {
     next_data_bytes: u64,
     /// The position of the last operation on each subject, by the hash of the subject. Some are settled already.
     subjects: HashMap<u64, u64>,
+    /// The same for each inode that an operation names.
+    inodes: BTreeMap<Ino, u64>,
+    /// The position of the last operation that changes an inode without naming it, as a removal or a rename does.
+    last_indirect: u64,
     /// When data was settled lately, and how much.
     sent: VecDeque<(Instant, u64)>,
 }
@@ -99,6 +103,16 @@ impl Contents {
         for action in entry.operation().iter().flat_map(Operation::actions) {
             let subjects = Subject::changed_by(action);
             (self.subjects).extend(subjects.map(|subject| (subject.hashed(), position)));
+            let named = Subject::changed_by(action).filter_map(Subject::ino);
+            self.inodes.extend(named.map(|ino| (ino, position)));
+            match action {
+                Action::Create { ino, .. } => drop(self.inodes.insert(*ino, position)),
+                Action::Unlink { .. }
+                | Action::Rmdir { .. }
+                | Action::Rename { .. }
+                | Action::Reap { .. } => self.last_indirect = position,
+                _ => {}
+            }
         }
         self.entries.push_back(entry);
         if let Some(mut newest) = self.segments.last_entry() {
@@ -351,6 +365,14 @@ impl Queue {
             .unwrap_or(0)
     }
 
+    /// Returns a position from `settled` on, and the inodes that the operations after it change, in ascending order.
+    pub(super) fn changed_inodes(&self, settled: u64) -> (u64, Vec<Ino>) {
+        let contents = self.contents.lock();
+        let position = settled.max(contents.last_indirect);
+        let later = contents.inodes.iter().filter(|(_, last)| **last > position);
+        (position, later.map(|(ino, _)| *ino).collect())
+    }
+
     /// Returns the roots of the trees that have operations, each with the position of its last operation.
     pub(super) fn last_positions(&self) -> BTreeMap<Ino, u64> {
         let entries = &self.contents.lock().entries;
@@ -429,6 +451,7 @@ impl Queue {
         // An operation has at most four subjects, so this runs only when it removes half of them.
         if contents.subjects.len() > 8 * contents.entries.len() {
             contents.subjects.retain(|_, last| *last > position);
+            contents.inodes.retain(|_, last| *last > position);
         }
         let older = contents.segments.iter().rev().skip(1);
         let mut sent_bytes = 0;
