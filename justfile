@@ -28,7 +28,7 @@ pjdfstest SUITE *ARGS:
 bench *ARGS:
     -tools/bench-moosefs target/moosefs
     cargo bench -p qsfs --bench whole -- {{ARGS}} --moosefs "{{justfile_directory()}}/target/moosefs" --write "{{justfile_directory()}}/docs/reference/benchmarks.md"
-    -[ -n "{{ARGS}}" ] || { just bench-idle && just bench-idle --shared; }
+    -[ -n "{{ARGS}}" ] || { just bench-idle && just bench-idle --shared && just bench-idle --homes; }
     -[ -n "{{ARGS}}" ] || just bench-disks
 
 # Measure the wake-ups, traffic and disk requests of an idle cluster, in nine minutes; needs root; --help lists ARGS

@@ -319,6 +319,13 @@ impl Drop for Daemons {
         }
         for entry in fs::read_dir(self.base()).into_iter().flatten().flatten() {
             process::unmount_lazily(&entry.path());
+            // The mount of a home makes its directory immutable, which would keep it from being removed.
+            if entry.file_type().is_ok_and(|kind| kind.is_dir())
+                && let Ok(dir) = File::open(entry.path())
+                && let Ok(flags) = rustix::fs::ioctl_getflags(&dir)
+            {
+                let _ = rustix::fs::ioctl_setflags(&dir, flags - rustix::fs::IFlags::IMMUTABLE);
+            }
         }
         // The directory may be a filesystem in memory, of which only the logs are kept.
         let logs = process::is_mounted(self.base()).then(|| self.logs());

@@ -2,6 +2,7 @@
 //!
 //! Each [`BenchRow`] gets a new cluster, so that rows can be chosen freely and a failure costs one row only.
 
+mod homes;
 mod large_write;
 mod read_ahead;
 mod rereads;
@@ -70,6 +71,12 @@ pub enum BenchRow {
     Behind,
     /// Time of a large write on a shared mount that does not lead, beside that on an unshared mount
     Large,
+    /// Bytes on the link of two homes, and the speed of large copies beside one home and a plain disk
+    #[doc(hidden)]
+    Homes,
+    /// Time of `ls -l` in a tree that another machine has just filled with --write-behind
+    #[doc(hidden)]
+    Listing,
 }
 
 /// What to measure with.
@@ -206,10 +213,14 @@ pub fn run(
         let counts = match row {
             _ if is_shared => &options.mounts[..],
             BenchRow::Behind => &[4],
+            BenchRow::Listing => &[3],
             _ => &[2],
         };
         for &clients in counts {
             let measured = catch_unwind(AssertUnwindSafe(|| {
+                if *row == BenchRow::Homes {
+                    return homes::measure(profile, options);
+                }
                 let network = options.network(profile, clients);
                 let mut cluster = LabCluster::start(&options.program, network);
                 cluster.patience = options.patience;

@@ -49,6 +49,17 @@ impl LabCluster {
         let tmpfs = Some("tmpfs");
         let size = Some("size=1t");
         mount(tmpfs, daemons.base(), tmpfs, MsFlags::empty(), size).expect("root can mount");
+        let cluster = Self::with_hosts(daemons, network);
+        cluster.set_up(options);
+        cluster
+    }
+
+    /// Hosts on which nothing runs yet. Their disks are directories of the temporary directory.
+    pub(super) fn empty(program: &Path, network: LabNetwork) -> Self {
+        Self::with_hosts(Daemons::new(program), network)
+    }
+
+    fn with_hosts(daemons: Daemons, network: LabNetwork) -> Self {
         let cluster = Self {
             network,
             patience: PATIENCE,
@@ -57,8 +68,46 @@ impl LabCluster {
         for &host in LabHost::SITES.iter().chain(cluster.network.clients()) {
             fs::create_dir(cluster.home(host)).expect("a directory can be made");
         }
-        cluster.set_up(options);
         cluster
+    }
+
+    /// Makes a site a home with two disks and a mount. `verb` is `init` or `join` with its argument. Returns the token
+    /// for the next home.
+    pub(super) fn set_up_home(&self, site: LabHost, verb: &str) -> String {
+        let (name, address) = (site.name(), self.network.address(site));
+        let (home, mount) = (self.home(site), self.home_mount(site));
+        let mut line = format!(
+            "{verb} --location {name} --name {name} --advertise {address} --kit ../photos.kit"
+        );
+        line += &format!(
+            " --data {}/data --mount {}",
+            home.display(),
+            mount.display()
+        );
+        for disk in ["a", "b"] {
+            fs::create_dir(home.join(disk)).expect("a directory can be made");
+            line += &format!(" --disk {disk}=8GiB");
+        }
+        let output = home.join("output");
+        let mut command = self.command(site, &line);
+        let launched = self.daemons.launch(name, |log| {
+            command.stdout(File::create(&output)?).stderr(log);
+            self.network.on(site, || command.spawn())
+        });
+        launched.expect("qsfs can be started");
+        self.wait("the set-up of a home", || {
+            assert_eq!(self.daemons.exit_status(name), None, "{name} has ended");
+            let printed = fs::read_to_string(&output).unwrap_or_default();
+            let token = printed
+                .split_whitespace()
+                .find(|word| word.starts_with("qsfs1-"));
+            token.map(str::to_owned).ok_or(printed)
+        })
+    }
+
+    /// The mount of [`Self::set_up_home`].
+    pub(super) fn home_mount(&self, site: LabHost) -> PathBuf {
+        self.daemons.base().join(format!("{}-mount", site.name()))
     }
 
     /// The options that create the data directory of a daemon. With an overlay, each site gets its address in another

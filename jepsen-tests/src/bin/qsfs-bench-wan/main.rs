@@ -14,7 +14,7 @@ use std::time::Duration;
 struct Arguments {
     /// Profiles: metro, continental, home, far, or one with parameters, such as home,up=2,rtt=600,buffer=2000,loss=2.
     /// Rows: bare, push, read, small, tar, scattered, file, tree, sqlite, rebuild, fsck, idle, fsync, shared, leading,
-    /// behind, large, disaster, admin, move [default: the four profiles; all rows but the last three]
+    /// behind, listing, large, homes, disaster, admin, move [default: the four profiles; all rows but the last three]
     #[arg(value_name = "PROFILE|ROW")]
     words: Vec<String>,
     /// The `qsfs` to measure

@@ -54,7 +54,7 @@ pub(super) fn measure(
         options,
     };
     match row {
-        BenchRow::Bare => Vec::new(),
+        BenchRow::Bare | BenchRow::Homes => Vec::new(),
         BenchRow::Push => bench.push(),
         BenchRow::Read => bench.read(),
         BenchRow::Small => bench.small_reads(),
@@ -72,6 +72,7 @@ pub(super) fn measure(
         BenchRow::Disaster => bench.disaster(),
         BenchRow::Admin => bench.admin(),
         BenchRow::Behind => bench.write_behind(),
+        BenchRow::Listing => bench.finished_tree(),
         BenchRow::Large => bench.large_write_beside_leader(),
         BenchRow::Move => bench.route_change(),
     }

@@ -1,7 +1,7 @@
 //! The row of write-behind. The first client leads, the next two write behind, and the last one only watches.
 
 use super::rereads::write_tree;
-use super::rows::{Bench, median_and_maximum, ratio, sample_during, timed};
+use super::rows::{Bench, VOLUME, median_and_maximum, ratio, sample_during, timed};
 use super::shared::make_directory;
 use super::{Figure, figure, ms, percentile};
 use crate::binary::run_within;
@@ -33,6 +33,9 @@ const SLOW_TREE_BYTES: u64 = 250_000;
 const TURNS: usize = 5;
 const SAMPLES: usize = 7;
 const PAUSE: Duration = Duration::from_millis(100);
+const LISTED_FILES: usize = 500;
+/// The time between the end of `tar x` and the listing.
+const LISTING_AFTER: Duration = Duration::from_secs(4);
 const LARGE_BYTES: u64 = 24_000_000;
 
 /// A tree of small files, with an archive and a repository of it.
@@ -250,6 +253,31 @@ impl Bench<'_> {
         }));
         figures.push(self.large_file("MooseFS", &moose.mount(), || ()));
         Ok(figures)
+    }
+
+    /// The first client leads, the second one unpacks an archive, and the third one lists the files.
+    pub(super) fn finished_tree(&self) -> Vec<Figure> {
+        let options = ["", "--write-behind --never-lead", "--never-lead"];
+        let hosts = self.cluster.network.clients().iter().zip(options);
+        let mount = |(host, options): (&LabHost, _)| {
+            self.cluster
+                .mount(*host, VOLUME, &format!("--shared {options}"))
+        };
+        let mounts: Vec<_> = hosts.map(mount).collect();
+        let source = new_directory(&self.cluster.home(C2));
+        let script =
+            format!("for n in $(seq {LISTED_FILES}); do echo $n >$n; done; tar -cf $0.tar .");
+        self.run_in(&source, &script, &source);
+        let dir = new_directory(&mounts[1].root());
+        self.run_in(&dir, WORKS[0].1, &source);
+        sleep(LISTING_AFTER);
+        let script = format!("test $(ls -l | grep -c ^-) = {LISTED_FILES}");
+        let [other, owner] =
+            [2, 1].map(|index| self.run_in(&mounts[index].path_of(&dir), &script, &source));
+        vec![figure(
+            "`ls -l` of 500 new files: s on another machine, s on the owner",
+            format!("{:.2}, {:.2}", other.as_secs_f64(), owner.as_secs_f64()),
+        )]
     }
 
     pub(super) fn write_behind(&self) -> Vec<Figure> {

@@ -222,12 +222,6 @@ impl Drop for Machine {
         if self.running.is_some() {
             self.power_off();
         }
-        // The mount has made its directory immutable, which would keep the directory of the test from being removed.
-        if let Ok(dir) = File::open(self.mount())
-            && let Ok(flags) = rustix::fs::ioctl_getflags(&dir)
-        {
-            let _ = rustix::fs::ioctl_setflags(&dir, flags - rustix::fs::IFlags::IMMUTABLE);
-        }
     }
 }
 
