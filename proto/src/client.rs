@@ -12,6 +12,7 @@ pub(crate) mod address_book;
 mod agent_session;
 mod connection;
 mod copy;
+mod cut_off;
 pub(crate) mod other_cluster;
 mod request_ids;
 mod retention;

@@ -11,7 +11,8 @@ pub use crate::join::preview::preview;
 pub use crate::signatures::{Signatures, UnknownSignatures};
 pub use qsfs_types::internal::{
     AbsentTails, BackendClaim, ClusterClock, DiskCondition, Homes, JoinPreview,
-    MIRROR_CHECK_EVERY_MS, MirrorReport, PUT_OFF_MAX, PreviewRequest, SafeState, SetAsideStatus,
-    StorageClaim, StorageKind, SurvivingState, TimeGap, VolumeCapacity, VolumeFork, VolumeForks,
-    VolumeSegment, VolumeStorage, WitnessedTime, expected_shares, with_local_admin,
+    MIRROR_CHECK_EVERY_MS, MirrorReport, OFFSITE_WITHIN_MS, OffsiteStatus, PUT_OFF_MAX,
+    PreviewRequest, SafeState, SetAsideStatus, StorageClaim, StorageKind, SurvivingState, TimeGap,
+    VolumeCapacity, VolumeFork, VolumeForks, VolumeSegment, VolumeStorage, WitnessedTime,
+    expected_shares, with_local_admin,
 };

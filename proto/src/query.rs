@@ -126,6 +126,9 @@ pub enum Query {
         shard: u32,
         backend: BackendId,
     },
+    Offsite {
+        volume: VolumeId,
+    },
 }
 
 impl Query {
@@ -139,6 +142,7 @@ impl Query {
             Self::Tombstones { .. } => "tombstones",
             Self::Forks(_) => "forks",
             Self::StoredStripes { .. } => "stored_stripes",
+            Self::Offsite { .. } => "offsite",
             Self::LostRecords { .. } => "lost_records",
             Self::OfferShard { .. } => "offer_shard",
             Self::SetAsideTail { .. } => "set_aside_tail",
@@ -216,4 +220,5 @@ pub enum Answer {
     StorageLimits(Vec<VolumeStorage>),
     Homes(Homes),
     Forks(VolumeForks),
+    Offsite(crate::internal::OffsiteStatus),
 }

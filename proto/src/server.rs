@@ -363,6 +363,12 @@ pub trait MetadService: Send + Sync + 'static {
         backend: Option<BackendId>,
     ) -> Result<(), CallError>;
 
+    /// Says what of a volume is only at home, and for how long it may be.
+    #[doc(hidden)]
+    fn offsite(&self, _volume: VolumeId) -> Result<crate::internal::OffsiteStatus, CallError> {
+        Ok(crate::internal::OffsiteStatus::default())
+    }
+
     /// Reads a page of the records that cannot be read, and have a shard that is damaged or on a lost backend.
     #[doc(hidden)]
     fn lost_records(

@@ -202,6 +202,9 @@ async fn start(
     }
     let without_cluster = match parsed_options(&arguments).allow_offline || arguments.replace {
         true => WithoutCluster::UseLastName,
+        false if arguments.home.is_some() || arguments.tail.standby => {
+            WithoutCluster::UseLastNameIfCutOff
+        }
         false => WithoutCluster::Fail,
     };
     follow_pinned(&mut arguments, cluster, without_cluster).await?;

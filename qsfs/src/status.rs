@@ -245,6 +245,16 @@ fn volume_lines(volume: &VolumeStatus) -> String {
     if let Some(upload) = volume.upload {
         let _ = write!(text, "\n  upload: {upload}");
     }
+    if let Some(offsite) = volume.offsite {
+        let _ = write!(text, "\n  only at home: {offsite}");
+    }
+    if !volume.slowdown.is_empty() {
+        let _ = write!(
+            text,
+            "\n  writers are slowed down: {}",
+            printable(&volume.slowdown)
+        );
+    }
     if let Some(retention) = &volume.retention {
         let _ = write!(
             text,

@@ -2,6 +2,7 @@
 
 pub(crate) mod handover;
 
+mod offsite;
 pub(crate) mod pinned;
 mod removed;
 pub(crate) mod rename;
@@ -164,6 +165,10 @@ pub(crate) struct VolumeSettingArguments {
     /// [new volume: 0]
     #[arg(long, value_name = "SIZE", value_parser = parse_size)]
     storage_limit: Option<u64>,
+    /// For how long new data may be only at the writer's home; more than 20m lets large copies finish there, and they
+    /// are sent later [new volume: 20m]
+    #[arg(long = "offsite-within", value_name = "DURATION", value_parser = offsite::parse)]
+    offsite_within_ms: Option<u64>,
     /// When fsync returns: local, remote (at two locations), or remote,degrade=30s [new volume: local]
     #[arg(long, value_name = "MODE", value_parser = crate::mount::tail::parse_fsync)]
     fsync: Option<FsyncMode>,
@@ -293,6 +298,7 @@ async fn create_and_report(
         let change = arguments.settings.change();
         change.set_others(connection, volume.id).await?;
         storage_limit::set(connection, volume.id, arguments.settings.storage_limit).await?;
+        offsite::set(connection, volume.id, arguments.settings.offsite_within_ms).await?;
         match arguments.retain {
             Some(retain) => retention::set(connection, &volume, retain).await,
             None => Ok(()),
@@ -356,11 +362,14 @@ async fn info(connection: &ClusterConnection, name: &VolumeName, json: bool) -> 
         .storage_limits(Some(volume.id))
         .await?
         .pop();
+    let within_ms = connection.client().offsite(volume.id).await?.within_ms;
+    let within = units::seconds(within_ms / 1_000);
     if json {
         let mut shown = to_json(&volume);
         shown["retention"] = json!(retention);
         shown["storage"] = storage.map(storage_limit::to_json).into();
         shown["settings"]["fsync"] = fsync.to_string().into();
+        shown["settings"]["offsite_within_ms"] = within_ms.into();
         return print_json("volume", &shown);
     }
     let backends = policy::sized_backends(connection).await?;
@@ -374,7 +383,7 @@ async fn info(connection: &ClusterConnection, name: &VolumeName, json: bool) -> 
     });
     print(&format!(
         "volume {} ({})\n{}\nepoch {}, writer {writer}\nhead: datafile {}, recovery starts at {}\n\
-         push interval {}, datafile size {}, quota {}, fsync {fsync}\n{}\n{}",
+         push interval {}, datafile size {}, quota {}, fsync {fsync}\noffsite within {within}\n{}\n{}",
         volume.name,
         volume.id,
         policy_summary(&volume.policy, &backends),
@@ -402,6 +411,7 @@ async fn set(
     let settings = arguments.change().apply_to(volume.settings.clone());
     let unchanged = settings == volume.settings
         && arguments.fsync.is_none()
+        && arguments.offsite_within_ms.is_none()
         && arguments.storage_limit.is_none()
         && arguments.kit_recovers_cluster.is_none();
     if change.policy.is_some() || change.survive.is_some() {
@@ -428,6 +438,7 @@ async fn set(
         .await?;
     arguments.change().set_others(connection, volume).await?;
     storage_limit::set(connection, volume, arguments.storage_limit).await?;
+    offsite::set(connection, volume, arguments.offsite_within_ms).await?;
     print("changed; a running mount uses the new settings within seconds\n")
 }
 

@@ -14,7 +14,7 @@ use crate::store::LocalStore;
 use async_trait::async_trait;
 use bytes::Bytes;
 use free_space_estimate::FreeSpaceEstimate;
-use futures::stream::{FuturesUnordered, StreamExt};
+use futures::stream::{FuturesUnordered, Stream};
 use limited_space::LimitedSpace;
 use parking_lot::{Mutex, RwLock};
 use qsfs_link::Class;
@@ -398,6 +398,17 @@ impl Backends {
         Ok(())
     }
 
+    /// Adds the unknown backends of a list that may be outdated. The next refresh corrects them.
+    pub(crate) fn add_unknown(&self, listed: Vec<Backend>) {
+        let mut known = self.known.write();
+        for backend in listed {
+            known.entry(backend.id).or_insert_with(|| ConnectedBackend {
+                client: self.connector.connect(&backend),
+                backend,
+            });
+        }
+    }
+
     /// Whether all backends of some location are down or lost, and are still expected to serve.
     pub(crate) fn is_any_location_absent(&self) -> bool {
         let known = self.known.read();
@@ -521,22 +532,26 @@ impl Backends {
         }
     }
 
-    /// Whether at least one of the known backends answers now. A refusal is an answer too.
-    pub(crate) async fn any_answers(&self) -> bool {
+    /// Finds out for each known backend whether it answers now. A refusal is an answer too.
+    pub(crate) fn ping_all(&self) -> impl Stream<Item = (BackendId, bool)> + Unpin + use<> {
         let ping = |known: &ConnectedBackend| {
-            let client = Arc::clone(&known.client);
-            async move { client.ping().await }
-        };
-        let mut pings: FuturesUnordered<_> = self.known.read().values().map(ping).collect();
-        while let Some(answer) = pings.next().await {
-            if !matches!(
-                answer,
-                Err(ClientError::Unreachable { .. } | ClientError::Timeout { .. })
-            ) {
-                return true;
+            let (id, client) = (known.backend.id, Arc::clone(&known.client));
+            async move {
+                let answer = client.ping().await;
+                (
+                    id,
+                    !matches!(
+                        answer,
+                        Err(ClientError::Unreachable { .. } | ClientError::Timeout { .. })
+                    ),
+                )
             }
-        }
-        false
+        };
+        self.known
+            .read()
+            .values()
+            .map(ping)
+            .collect::<FuturesUnordered<_>>()
     }
 
     /// Whether to read from this backend only if nothing else is left.

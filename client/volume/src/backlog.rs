@@ -14,12 +14,14 @@
 
 mod gauge;
 mod large_copy;
+pub(crate) mod offsite;
 #[cfg(test)]
 mod simulation;
 mod throttle;
 
 pub(crate) use gauge::PushSample;
 pub(crate) use large_copy::LARGE_COPY_BYTES;
+use offsite::{OffsiteBudget, OffsiteObstacle};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::time::{Duration, Instant};
@@ -163,6 +165,34 @@ impl Backlog {
     /// Returns the largest datafile size at which several datafiles fit into the limit of the backlog.
     pub(crate) fn datafile_bytes_max(&self) -> u64 {
         self.throttle.lock().datafile_bytes_max()
+    }
+
+    /// Reads or changes what is known about the data that waits at home. `work` also gets the time.
+    pub(crate) fn with_offsite<T>(
+        &self,
+        work: impl FnOnce(&mut OffsiteBudget, Duration) -> T,
+    ) -> T {
+        work(&mut self.throttle.lock().offsite, self.started.elapsed())
+    }
+
+    pub(crate) fn offsite(&self) -> OffsiteBudget {
+        self.throttle.lock().offsite
+    }
+
+    pub(crate) fn prefers_home(&self) -> bool {
+        self.throttle.lock().prefers_home(self.started.elapsed())
+    }
+
+    /// Decides whether the next push goes only to the disks at home. `fits` says whether they can take it.
+    pub(crate) fn choose_home(&self, fits: bool) -> bool {
+        self.throttle
+            .lock()
+            .choose_home(self.started.elapsed(), fits)
+    }
+
+    /// Returns why writers have to wait for the link, if they do.
+    pub(crate) fn slowdown(&self) -> Option<OffsiteObstacle> {
+        self.throttle.lock().slowdown()
     }
 
     /// Whether programs are in the middle of a large copy.

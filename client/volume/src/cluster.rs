@@ -13,7 +13,7 @@ use qsfs_proto::api::{
     PlacementAnswer, RESTORED_GRACE_MS, Retention, Secret, Volume, VolumeTail,
 };
 use qsfs_proto::client::MetadClient;
-use qsfs_proto::internal::VolumeStorage;
+use qsfs_proto::internal::{OffsiteStatus, VolumeStorage};
 use qsfs_proto::status::{Finding, FindingKind};
 use qsfs_zstor::id::{BackendId, DatafileId, Epoch, LocationName, Stream, VolumeId, VolumeName};
 use qsfs_zstor::record::EncodingRecord;
@@ -98,6 +98,12 @@ pub trait Cluster: Send + Sync + 'static {
     #[doc(hidden)]
     async fn storage_limit(&self, _volume: VolumeId) -> Result<Option<VolumeStorage>, MetadError> {
         Ok(None)
+    }
+
+    /// Reads what of a volume is only at home, and for how long it may be.
+    #[doc(hidden)]
+    async fn offsite(&self, _volume: VolumeId) -> Result<OffsiteStatus, MetadError> {
+        Ok(OffsiteStatus::default())
     }
 
     /// Reads these access rules of a volume. A rule that was not set is empty.
@@ -197,6 +203,22 @@ pub trait Cluster: Send + Sync + 'static {
         Ok(None)
     }
 
+    /// Returns a record of any age from any metadata node. It may serve only a read.
+    #[doc(hidden)]
+    async fn stale_record(
+        &self,
+        _volume: VolumeId,
+        _datafile: DatafileId,
+    ) -> Option<EncodingRecord> {
+        None
+    }
+
+    /// The same for the backends.
+    #[doc(hidden)]
+    async fn stale_backends(&self) -> Option<Vec<Backend>> {
+        None
+    }
+
     /// Whether only the copy at the second home answers.
     #[doc(hidden)]
     fn reads_copy(&self) -> bool {
@@ -238,6 +260,10 @@ impl Cluster for MetadClient {
         names: Vec<[u8; 16]>,
     ) -> Result<Vec<Secret>, MetadError> {
         Self::access_rules(self, volume, names).await
+    }
+
+    async fn offsite(&self, volume: VolumeId) -> Result<OffsiteStatus, MetadError> {
+        Self::offsite(self, volume).await
     }
 
     async fn storage_limit(&self, volume: VolumeId) -> Result<Option<VolumeStorage>, MetadError> {
@@ -438,6 +464,14 @@ impl Cluster for MetadClient {
         let mut volumes = self.status().await?.volumes.into_iter();
         let found = volumes.find(|one| one.name == volume.as_str());
         Ok(found.and_then(|one| Some(Epoch(one.set_aside?.epoch))))
+    }
+
+    async fn stale_record(&self, volume: VolumeId, datafile: DatafileId) -> Option<EncodingRecord> {
+        Self::stale_record(self, volume, datafile).await
+    }
+
+    async fn stale_backends(&self) -> Option<Vec<Backend>> {
+        Self::stale_backends(self).await
     }
 
     fn reads_copy(&self) -> bool {

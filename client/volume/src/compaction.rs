@@ -329,6 +329,12 @@ impl Compaction {
             {
                 Vec::new()
             }
+            // The link is needed for data that has no copy elsewhere yet.
+            _ if pressure != Pressure::ShortOfSpace
+                && self.local.backlog().offsite().is_behind_by_choice() =>
+            {
+                Vec::new()
+            }
             _ if pressure != Pressure::ShortOfSpace && store.spares_link() => {
                 choose_across_homes(&uses, datafile_bytes, copy_bytes_max, store.is_retained())
             }

@@ -338,7 +338,14 @@ impl Fetcher {
             .await?;
         let read = self.read_chunks((class, unit), id, offset, bytes);
         let outcome = self.while_bytes_arrive(read).await;
-        outcome.map_err(|error| error.of_datafile(id))
+        outcome.map_err(|error| match error {
+            FetchError::TooFewShards(..) | FetchError::Metad(_)
+                if self.reach() == reach::Reach::CutOffNode =>
+            {
+                StoreError::Offline(id)
+            }
+            error => error.of_datafile(id),
+        })
     }
 
     /// Gives up a read when no backend has sent anything for [`FETCH_DEADLINE`].
@@ -498,7 +505,7 @@ impl Fetcher {
         }
         let fetcher = Arc::clone(self);
         let start = move || async move {
-            let record = fetcher.record(id).await?;
+            let record = fetcher.record_for_read(id).await?;
             fetcher.load_object(class, record).await
         };
         // Each class runs its own fetch of the header, so that no read waits for a less urgent class. These fetches

@@ -1,10 +1,12 @@
 //! What the other crates of QSFS need from this one. It is not offered to other programs, and may change at any time.
 
 pub use crate::access_keys::stored::StoredAccessKey;
+pub use crate::backlog::offsite::{OffsiteBudget, OffsiteObstacle};
 pub use crate::compaction::limit::CompactionLimit;
 pub use crate::control::watch::{WatchedChange, WatchedPath, WatchedPaths};
 pub use crate::fetch::salvage::has_contents_of;
 pub use crate::link_probe::{Direction, PINGS_DEADLINE, rate, round_trip, transfer_time};
+pub use crate::push::at_home::HomeDisks;
 pub use crate::push::import::VolumeImport;
 pub use crate::push::lost_shards::{LostShards, StoreAgainError};
 pub use crate::push::reproduce::ReproducedStripe;

@@ -12,6 +12,7 @@
 //! A datafile whose placement does not meet the policy is pushed all the same; `sync` reports it. After metad was
 //! restored from a backup, datafiles that metad has no record of enter the queue again (`taken_back`).
 
+pub(crate) mod at_home;
 pub mod checkpoint;
 pub mod committed_data;
 pub mod encode;

@@ -329,8 +329,15 @@ impl Session {
             limits: Some(self.limits()),
             shared: self.shared_mount().map(|mount| mount.report()),
             offline: self.offline_problem().or_else(|| {
-                let text = "the cluster does not answer; data that is not local cannot be read, and nothing is pushed";
-                (self.fetcher.reach() != Reach::Cluster).then(|| text.to_owned())
+                let text = match self.fetcher.reach() {
+                    Reach::Cluster => return None,
+                    Reach::CutOffNode => {
+                        "most metadata nodes do not answer; data that is neither local nor on the disks that answer \
+                         cannot be read, and nothing is pushed"
+                    }
+                    _ => "the cluster does not answer; data that is not local cannot be read, and nothing is pushed",
+                };
+                Some(text.to_owned())
             }),
         }
     }

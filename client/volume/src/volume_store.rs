@@ -15,7 +15,7 @@ use qsfs_fs::namespace::{FileExtent, Namespace};
 use qsfs_fs::read_ahead::ReaderPosition;
 use qsfs_fs::store_api::{Capacity, DataExtent, Quota, Store, StoreError};
 use qsfs_link::Class;
-use qsfs_proto::api::Retention;
+use qsfs_proto::api::{FsyncMode, Retention};
 use qsfs_zstor::id::DatafileId;
 use qsfs_zstor::placement::RequiredSurvival;
 use qsfs_zstor::policy::{Geometry, Policy};
@@ -320,6 +320,13 @@ impl VolumeStore {
     /// Sets the policy with which free space is calculated.
     pub(crate) fn set_policy(&self, policy: Policy) {
         *self.policy.lock() = policy;
+    }
+
+    pub(crate) fn set_fsync(&self, mode: FsyncMode) {
+        self.local
+            .backlog()
+            .with_offsite(|budget, _| budget.is_fsync_remote = mode != FsyncMode::Local);
+        self.tail.with(|tail| tail.mode = mode);
     }
 
     /// Applies a new quota at once; 0 removes it.

@@ -85,6 +85,20 @@ impl HomeCopy {
         readable_without(volume, &Vec::from_iter(disks))
     }
 
+    /// Returns a further sentence that names the silent disks, if there are any.
+    fn cause(&self, volume: &VolumeStatus) -> String {
+        let locations = BTreeSet::from_iter(self.silent.iter().map(|disk| disk.location.as_str()));
+        match self.silent.len() {
+            0 => String::new(),
+            count => format!(
+                " Reads at the policy {} can need {} at {}, from which no answer comes.",
+                volume.policy,
+                qsfs_proto::units::counted(count as u64, "disk"),
+                Vec::from_iter(locations).join(" and ")
+            ),
+        }
+    }
+
     /// Makes a status show what this home can do now.
     pub(crate) fn correct(&self, status: &mut Status) {
         for disk in &mut status.backends {
@@ -106,9 +120,10 @@ impl HomeCopy {
             let sentence = match readable {
                 ReadableFiles::All => whole(self.date()),
                 ReadableFiles::UpTo(time_ms) => whole(format_utc(time_ms)),
-                ReadableFiles::Doubtful => {
-                    "The disks that answer may lack some or all files.".to_owned()
-                }
+                ReadableFiles::Doubtful => format!(
+                    "The disks that answer may lack some or all files.{}",
+                    self.cause(volume)
+                ),
             };
             volume.survives = format!("{sentence} {}", volume.survives);
         }

@@ -87,9 +87,12 @@ pub async fn check_volume(options: &VolumeOptions) -> anyhow::Result<()> {
     let client = context
         .client(ClientId::random(&mut os_rng()))?
         .reading_copies();
-    match client.volume(&options.volume).await {
-        Err(error @ MetadError::NoSuchVolume(_)) => Err(error.into()),
-        // The mount itself reports other errors better.
-        _ => Ok(()),
+    tokio::select! {
+        answer = client.volume(&options.volume) => match answer {
+            Err(error @ MetadError::NoSuchVolume(_)) => Err(error.into()),
+            // The mount itself reports other errors better.
+            _ => Ok(()),
+        },
+        () = client.until_node_is_cut_off() => Ok(()),
     }
 }

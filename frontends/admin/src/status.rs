@@ -73,7 +73,8 @@ pub async fn fetch_with_copy(
         let silent = connection.unreachable_members(&members).await;
         (probe_clocks(connection, &silent).await, silent)
     };
-    let ((clocks, silent), copy) = tokio::join!(nodes, Box::pin(second_home(connection)));
+    let ((clocks, silent), copy) = tokio::join!(nodes, Box::pin(HomeCopy::read(connection)));
+    let copy = copy.ok();
     let main = copy.as_ref().and_then(|copy| copy.main.as_ref());
     let cause = match (main, status.quorum.voters) {
         (Some(main), _) => format!("the main home, {main}, does not answer"),
@@ -124,14 +125,10 @@ pub async fn fetch_with_copy(
     findings.append(&mut status.findings);
     status.findings = findings;
     status.verdict = StatusVerdict::Critical;
-    Ok((StatusAnswer { status, stale }, copy))
-}
-
-async fn second_home(connection: &ClusterConnection) -> Option<HomeCopy> {
-    match connection.client().stale().homes().await.ok()?.is_copy {
-        true => HomeCopy::read(connection).await.ok(),
-        false => None,
-    }
+    Ok((
+        StatusAnswer { status, stale },
+        copy.filter(|copy| copy.main.is_some()),
+    ))
 }
 
 /// Finds out for each of these silent nodes whether its clock is the reason.

@@ -34,6 +34,12 @@ pub(crate) fn safety(status: &Status) -> (StatusVerdict, String) {
             || (left.backends == 0 && volume.loss_budget.locations == 0)
     };
     let is_late = |volume: &VolumeStatus| volume.at_risk_bytes > 0 && volume.at_risk_age_s > LATE_S;
+    let is_on_its_way = |volume: &VolumeStatus| {
+        volume
+            .offsite
+            .is_some_and(|offsite| offsite.waiting_bytes > 0)
+            && !has_finding(status, &[FindingKind::PolicyBelow])
+    };
     if has_finding(status, &[FindingKind::NoQuorum]) {
         (Critical, "That is not known now, because the machines that keep the records do not answer. Nothing \
                     new is stored until they do.".into())
@@ -83,6 +89,13 @@ pub(crate) fn safety(status: &Status) -> (StatusVerdict, String) {
             Warning,
             format!(
                 "Barely. All files can be read, but the loss of one disk could cost files of {names}."
+            ),
+        )
+    } else if let Some(names) = names(status, is_on_its_way) {
+        (
+            Warning,
+            format!(
+                "Not yet against a fire. New files of {names} are still on their way to the other home."
             ),
         )
     } else if let Some(names) = names(status, |volume| volume.below_policy > 0) {

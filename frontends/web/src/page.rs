@@ -122,6 +122,8 @@ fn volumes(status: &Status) -> Markup {
                 dl {
                     dt { "At risk" } dd { (status_text::at_risk(volume)) }
                     @if let Some(upload) = volume.upload { dt { "Upload" } dd { (upload.to_string()) } }
+                    @if let Some(offsite) = volume.offsite { dt { "Only at home" } dd { (offsite.to_string()) } }
+                    @if !volume.slowdown.is_empty() { dt { "Writers are slowed down" } dd { (volume.slowdown) } }
                     @if volume.snapshot_bytes > 0 {
                         dt { "Snapshots hold" } dd { (units::bytes(volume.snapshot_bytes)) }
                     }

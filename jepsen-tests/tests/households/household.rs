@@ -114,6 +114,13 @@ impl Household {
                 retain_ms: 7 * DAY_MS,
             });
         }
+        if seed % 8 >= 4 {
+            new.mutate(Mutation::SetOffsiteWithin {
+                volume: VOLUME,
+                within_ms: 3 * DAY_MS,
+            });
+            new.writer.may_stay_at_home = true;
+        }
         new.elect();
         new.plan();
         new

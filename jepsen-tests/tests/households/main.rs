@@ -50,6 +50,8 @@ enum Fault {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Count {
     Pushes,
+    PushesAtHome,
+    LateStatuses,
     Returns,
     ReturnedMib,
     UploadedAgainMib,
@@ -92,4 +94,20 @@ fn taking_former_copies_back_comes_to_an_end() {
         household.live(60 * DAY_MS);
         assert!(household.faults.is_empty(), "{:?}", household.faults);
     }
+}
+
+#[test]
+fn data_that_waits_at_home_costs_no_needed_copy_and_is_reported_with_its_age() {
+    let mut household = Household::new(4);
+    household.live(180 * DAY_MS);
+    household.heal();
+    assert!(household.faults.is_empty(), "{:?}", household.faults);
+    for what in [Count::PushesAtHome, Count::LateStatuses] {
+        assert!(
+            household.counts.contains_key(&what),
+            "{:?}",
+            household.counts
+        );
+    }
+    assert_eq!(household.offsite().waiting_bytes, 0);
 }

@@ -40,6 +40,13 @@ impl Household {
             now_ms,
         )
         .unwrap();
+        if let Some(safe_ms) = safe
+            .as_ref()
+            .and_then(|safe| safe.time_ms)
+            .filter(|_| self.writer.may_stay_at_home)
+        {
+            self.check_offsite_age(safe_ms);
+        }
         let newest = self.disks.states.len().checked_sub(1);
         for (home, lost) in self.losses().into_iter().enumerate() {
             let truth = self.disks.newest_state_without(lost);
@@ -63,6 +70,27 @@ impl Household {
             {
                 self.try_takeover(promised, lost);
             }
+        }
+    }
+
+    /// What waits at home is as old as the first push after the safe state, however long ago that state was pushed.
+    fn check_offsite_age(&mut self, safe_ms: u64) {
+        let offsite = self.offsite();
+        let next_ms = self
+            .disks
+            .states
+            .iter()
+            .map(|(_, time_ms)| *time_ms)
+            .find(|time_ms| *time_ms > safe_ms);
+        let age_ms = next_ms.map_or(0, |next_ms| self.now_ms().saturating_sub(next_ms));
+        if offsite.waiting_bytes > 0 && offsite.age_ms != age_ms {
+            self.fail(
+                Fault::UntrueStatus,
+                &format!("{offsite:?}, but the age is {age_ms} ms"),
+            );
+        }
+        if offsite.is_late() {
+            self.count(Count::LateStatuses, 1);
         }
     }
 

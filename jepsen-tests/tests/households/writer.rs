@@ -2,15 +2,20 @@
 
 use crate::household::Household;
 use crate::{Count, GIB};
+use qsfs_metad::state::State;
+use qsfs_metad_state::internal::offsite_status;
 use qsfs_metad_state::testing::{VOLUME, record};
 use qsfs_proto::api::{Head, Mutation, Verdict};
+use qsfs_proto::internal::OffsiteStatus;
 use qsfs_volume::compaction::choose::{DatafileUse, Pressure, choose};
+use qsfs_volume::internal::{HomeDisks, OffsiteBudget};
 use qsfs_zstor::id::{BackendId, DatafileId, Epoch, Salt, Stream};
-use qsfs_zstor::internal::place;
+use qsfs_zstor::internal::{SizedBackend, place};
 use qsfs_zstor::placement::{Placement, narrowed_geometry};
 use qsfs_zstor::policy::{Geometry, Policy};
 use qsfs_zstor::record::EncodingRecord;
 use rand::Rng;
+use std::time::Duration;
 
 /// Datafiles are as large as they can be, so that few of them fill a disk, or a link for days.
 pub(crate) const DATAFILE_BYTES: u64 = 4 * GIB;
@@ -22,21 +27,18 @@ const JOURNALS_PER_CHECKPOINT: usize = 6;
 #[derive(Default)]
 pub(crate) struct ModelWriter {
     last_id: u64,
+    /// Whether the volume has `--offsite-within`.
+    pub(crate) may_stay_at_home: bool,
     data: Vec<DatafileUse>,
     /// The newest checkpoint, and the journals after it.
     journals: Vec<DatafileId>,
 }
 
 impl Household {
-    pub(crate) fn place(
-        &self,
-        policy: Policy,
-        bytes: u64,
-        reserve_bytes: u64,
-    ) -> Option<Placement> {
+    fn candidates(&self, reserve_bytes: u64) -> Vec<SizedBackend> {
         let working = self.working_disks();
         let backends = self.leader.index.backends();
-        let candidates: Vec<_> = backends
+        backends
             .filter(|backend| working.has(backend.id) && backend.verdict < Verdict::Down)
             .map(|backend| {
                 backend.sized(
@@ -46,7 +48,53 @@ impl Household {
                         .saturating_sub(reserve_bytes),
                 )
             })
-            .collect();
+            .collect()
+    }
+
+    pub(crate) fn offsite(&mut self) -> OffsiteStatus {
+        let (rate, now_ms) = (self.homes[0].link_bytes_per_ms * 1_000, self.now_ms());
+        offsite_status(
+            &State::new(&self.kv),
+            &mut self.leader.index,
+            VOLUME,
+            rate,
+            now_ms,
+        )
+        .unwrap()
+    }
+
+    /// Places a datafile on the disks of the first home, if `--offsite-within` lets it wait there.
+    fn place_at_home(&mut self, bytes: u64) -> Option<(Geometry, Placement)> {
+        let policy = Some(self.policy())
+            .filter(|policy| self.writer.may_stay_at_home && policy.survive_locations > 0)?;
+        let mut disks = HomeDisks(self.candidates(RESERVE_BYTES));
+        disks
+            .0
+            .retain(|disk| disk.location == self.homes[0].location);
+        let (geometry, room_bytes) = disks.room(&policy).ok()?;
+        let mut budget = OffsiteBudget::default();
+        budget.update(Duration::ZERO, self.offsite(), Ok(room_bytes));
+        budget
+            .limit()
+            .ok()
+            .filter(|_| budget.position(bytes).is_none())?;
+        let placed = disks.place(
+            &policy,
+            geometry,
+            bytes.div_ceil(geometry.data() as u64),
+            &[],
+        )?;
+        self.count(Count::PushesAtHome, 1);
+        Some((geometry, placed))
+    }
+
+    pub(crate) fn place(
+        &self,
+        policy: Policy,
+        bytes: u64,
+        reserve_bytes: u64,
+    ) -> Option<Placement> {
+        let candidates = self.candidates(reserve_bytes);
         place(
             &policy,
             policy.geometry,
@@ -84,22 +132,22 @@ impl Household {
     /// Stores a new datafile, unless it does not fit.
     fn upload(&mut self, stream: Stream, bytes: u64) -> Option<EncodingRecord> {
         let policy = self.narrowed_policy();
-        let placed = self.place(
-            policy,
-            bytes,
-            if stream == Stream::Data {
-                RESERVE_BYTES
-            } else {
-                0
-            },
-        )?;
+        let reserve_bytes = if stream == Stream::Data {
+            RESERVE_BYTES
+        } else {
+            0
+        };
+        let (geometry, placed) = match self.place_at_home(bytes) {
+            Some(at_home) => at_home,
+            None => (policy.geometry, self.place(policy, bytes, reserve_bytes)?),
+        };
         self.writer.last_id += 1;
         let object = EncodingRecord {
             plain_bytes: bytes,
             object_bytes: bytes,
             ..record(self.writer.last_id, stream, &[])
         };
-        let record = self.encode(&object, policy.geometry, &placed.backends);
+        let record = self.encode(&object, geometry, &placed.backends);
         self.disks.store_all(&record);
         Some(record)
     }

@@ -29,7 +29,7 @@ use crate::state::kv::KvError;
 use crate::state_machine::rows::Rows;
 use async_trait::async_trait;
 use certificates::CertificateExpiries;
-use qsfs_metad_state::internal::{lost_records, rebuild_for_offer};
+use qsfs_metad_state::internal::{lost_records, offsite_status, rebuild_for_offer};
 use qsfs_proto::api::{
     Agent, AgentOrder, AgentReport, Applied, Backend, BackendFacts, ClusterSettings, Freshness,
     Intent, JoinGrant, JoinRequest, Member, MetadError, Mutation, PlacementAnswer, RemovedVolumes,
@@ -38,7 +38,7 @@ use qsfs_proto::api::{
 use qsfs_proto::ca::CertificateAuthority;
 use qsfs_proto::client::PAGE_MAX;
 use qsfs_proto::identity::PeerIdentity;
-use qsfs_proto::internal::{Homes, JoinPreview, PreviewRequest, VolumeStorage};
+use qsfs_proto::internal::{Homes, JoinPreview, OffsiteStatus, PreviewRequest, VolumeStorage};
 use qsfs_proto::server::{
     CallError, Consistency, Directory, MetadService, RecordPage, RequestId, RetentionService, Watch,
 };
@@ -589,6 +589,22 @@ impl MetadService for Service {
 
     async fn scrub(&self, _: &PeerIdentity, backend: Option<BackendId>) -> Result<(), CallError> {
         agents::start_scrub(&self.memory, backend)
+    }
+
+    fn offsite(&self, volume: VolumeId) -> Result<OffsiteStatus, CallError> {
+        let now_ms = self.consensus.now_ms();
+        let counted = self.memory.with_term(|term| {
+            let (rate, _) = term.rate(now_ms);
+            self.read(|state| offsite_status(state, &mut term.index, volume, rate, now_ms))
+        });
+        counted.unwrap_or_else(|| {
+            let within_ms = self.read(|state| state.offsite_within_ms(volume))?;
+            Ok(OffsiteStatus {
+                within_ms,
+                is_counting: true,
+                ..OffsiteStatus::default()
+            })
+        })
     }
 
     fn lost_records(

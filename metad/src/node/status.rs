@@ -13,6 +13,7 @@ mod layout;
 mod margin;
 mod metads;
 mod mirrors;
+mod offsite;
 mod other_side;
 mod outages;
 mod pauses;
@@ -92,6 +93,7 @@ struct LeaderView {
     copies_behind: Vec<MetadId>,
     health: BTreeMap<qsfs_zstor::id::VolumeId, VolumeHealth>,
     safe_states: safe_state::SafeStates,
+    offsite: BTreeMap<qsfs_zstor::id::VolumeId, qsfs_proto::internal::OffsiteStatus>,
     resilver: ResilverStatus,
     bad_shards: u64,
     unreached: Vec<UnreachableAgent>,
@@ -162,10 +164,14 @@ pub(super) async fn gather(
     });
     let clock = (wall_ms, leader_ahead_ms);
     let of_leader = |term: &mut LeaderTerm| {
-        let safe_states = consensus
-            .machine()
-            .read(|state| safe_state::of_all(state, &mut term.index, now_ms));
-        safe_states.map(|safe_states| leader_view(term, safe_states, now_ms, clock))
+        let (safe_states, offsite) = consensus.machine().read(|state| {
+            let safe_states = safe_state::of_all(state, &mut term.index, now_ms)?;
+            Ok::<_, KvError>((safe_states, offsite::of_all(state, term, now_ms)?))
+        })?;
+        Ok::<_, KvError>(LeaderView {
+            offsite,
+            ..leader_view(term, safe_states, now_ms, clock)
+        })
     };
     let mut view = match memory.with_term(of_leader) {
         Some(view) => view?,
@@ -353,6 +359,7 @@ fn leader_view(
         shared_mounts: SharedMounts::new(term.processes.values(), wall_ms),
         health: health(&term.index),
         safe_states,
+        offsite: BTreeMap::new(),
         resilver: ResilverStatus {
             pending_shards: pending_shards.max(term.index.pending_records() as u64),
             running: running as u64,
@@ -401,6 +408,7 @@ async fn follower_view(consensus: &Consensus, scans: &RecordScans) -> LeaderView
         shared_mounts: SharedMounts::default(),
         health: count.health.clone(),
         safe_states: count.safe_states.clone(),
+        offsite: BTreeMap::new(),
         resilver: ResilverStatus {
             pending_shards: count.pending_shards,
             waiting_for: Some("a leader, because this metadata node does not plan repairs".into()),
@@ -571,6 +579,13 @@ fn find_in_volume(
     found: &mut Vec<Finding>,
 ) {
     state.retention.find_in_volume(volume, found);
+    if let Some((waiting, health)) = view
+        .offsite
+        .get(&volume.id)
+        .zip(view.health.get(&volume.id))
+    {
+        offsite::judge(volume.name.as_str(), waiting, health, found);
+    }
     if let Some(report) = present_report(volume, view) {
         findings::check_snapshots(volume, report, found);
     }
@@ -679,6 +694,9 @@ fn volume_inputs(
             tail_absent: false,
             unrecorded: 0,
             capacity: None,
+            offsite: view.offsite.get(&volume.id).copied(),
+            slowdown: while_writing(fresh.then_some(&said.slowdown))
+                .replace("VOLUME", volume.name.as_str()),
             safe_state: view.safe_states.get(&volume.id).cloned(),
             loss_budget: health.budget().unwrap_or_else(untouched),
             may_still_fail: None,

@@ -5,6 +5,7 @@ pub use crate::plan::limit_shortage::limit_reserve_bytes;
 pub use crate::plan::names::{has_outdated_geometry, names_without_margin, wider_stripe};
 pub use crate::plan::needed_copies::volume_that_needs;
 pub use crate::plan::offers::{lost_records, rebuild_for_offer};
+pub use crate::plan::offsite::offsite_status;
 pub use crate::plan::safe_state::{rollback_confirmations, safe_state, safe_state_updates};
 pub use crate::state::authority::NewAuthority;
 pub use crate::state::choices::{Choice, ChoiceDigest, VolumeChoice, duration_argument};

@@ -30,6 +30,7 @@ pub(crate) mod limit_shortage;
 pub(crate) mod names;
 pub(crate) mod needed_copies;
 pub(crate) mod offers;
+pub(crate) mod offsite;
 pub mod rebalance;
 pub mod rebuild;
 pub(crate) mod safe_state;

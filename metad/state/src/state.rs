@@ -37,6 +37,7 @@ pub(crate) mod lost_changes;
 mod main_location;
 pub mod members;
 mod mirrors;
+mod offsite;
 mod push_log;
 pub mod record_set;
 pub mod records;
@@ -507,6 +508,9 @@ fn mutate<K: Kv>(
         Mutation::RenameVolume { volume, name } => volumes::rename(state, *volume, name),
         Mutation::SetPolicy { volume, policy } => volumes::set_policy(state, *volume, *policy),
         Mutation::SetTailLog { volume, log } => tails::set_log(state, *volume, log),
+        Mutation::SetOffsiteWithin { volume, within_ms } => {
+            offsite::set(state, *volume, *within_ms)
+        }
         Mutation::SetFsync { volume, mode } => {
             tails::change(state, *volume, |tail| tail.fsync = *mode)
         }

@@ -184,7 +184,11 @@ impl MetadClient {
     }
 
     /// Asks one node once for what it has applied.
-    async fn ask_one(&self, address: &str, query: &Query) -> Result<pb::AskReply, AttemptError> {
+    pub(super) async fn ask_one(
+        &self,
+        address: &str,
+        query: &Query,
+    ) -> Result<pb::AskReply, AttemptError> {
         let nodes = &self.shared.nodes;
         let call = |at: OpenNode| {
             let mut stub = at.open.stub.stub;

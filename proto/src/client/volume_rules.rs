@@ -1,9 +1,9 @@
-//! Reads of access rules and storage limits. Metadata nodes of a version without them refuse these reads as invalid,
-//! which means that there are none.
+//! Reads of access rules, storage limits and `--offsite-within`. Metadata nodes of a version without them refuse these
+//! reads as invalid, which means that the defaults apply.
 
 use super::{MetadClient, wrong_answer};
 use crate::api::{MetadError, Secret};
-use crate::internal::VolumeStorage;
+use crate::internal::{OFFSITE_WITHIN_MS, OffsiteStatus, VolumeStorage};
 use crate::query::{Answer, Query};
 use qsfs_zstor::id::VolumeId;
 
@@ -20,6 +20,20 @@ impl MetadClient {
             Ok(Answer::AccessRules(rules)) if rules.len() == count => Ok(rules),
             Ok(_) => Err(wrong_answer()),
             Err(MetadError::Invalid(_)) => Ok(vec![Secret(String::new()); count]),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Reads what of a volume is only at home, and for how long it may be.
+    #[doc(hidden)]
+    pub async fn offsite(&self, volume: VolumeId) -> Result<OffsiteStatus, MetadError> {
+        match self.ask(Query::Offsite { volume }).await {
+            Ok(Answer::Offsite(status)) => Ok(status),
+            Ok(_) => Err(wrong_answer()),
+            Err(MetadError::Invalid(_)) => Ok(OffsiteStatus {
+                within_ms: *OFFSITE_WITHIN_MS.start(),
+                ..OffsiteStatus::default()
+            }),
             Err(error) => Err(error),
         }
     }

@@ -70,6 +70,7 @@ impl GrpcService {
             Query::StoredStripes { volume, datafiles } => {
                 Answer::Records(self.retention()?.stored_stripes(volume, &datafiles)?)
             }
+            Query::Offsite { volume } => Answer::Offsite(service.offsite(volume)?),
             Query::LostRecords { volume, first } => {
                 Answer::Records(service.lost_records(volume, first)?)
             }

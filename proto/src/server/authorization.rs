@@ -96,6 +96,7 @@ pub(super) fn permit_mutation(
         | Mutation::AlterVolume { volume, .. }
         | Mutation::DeleteVolume { volume }
         | Mutation::RemoveVolume { volume, .. }
+        | Mutation::SetOffsiteWithin { volume, .. }
         | Mutation::SetFsync { volume, .. }
         | Mutation::SetRetention { volume, .. }
         | Mutation::SetKitRecovery { volume, .. } => Allowed::Provisioner(*volume),
@@ -207,6 +208,7 @@ pub(super) fn permit_query(caller: &PeerIdentity, query: &Query) -> Result<(), M
         | Query::Tail(volume)
         | Query::Forks(volume)
         | Query::StoredStripes { volume, .. }
+        | Query::Offsite { volume }
         | Query::LostRecords { volume, .. }
         | Query::SetAsideTail { volume, .. }
         | Query::Retention(volume)

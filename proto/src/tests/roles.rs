@@ -177,6 +177,7 @@ table!(mutations: Mutation;
         Mutation::RenameVolume { volume: own(), name: "v2".parse().unwrap() };
     Mutation::SetPolicy { .. } => ADMIN, Mutation::SetPolicy { volume: own(), policy: volume(1).policy };
     Mutation::SetTailLog { .. } => VOLUME, Mutation::SetTailLog { volume: own(), log: Default::default() };
+    Mutation::SetOffsiteWithin { .. } => ADMIN, Mutation::SetOffsiteWithin { volume: own(), within_ms: 0 };
     Mutation::SetFsync { .. } => ADMIN, Mutation::SetFsync { volume: own(), mode: Default::default() };
     Mutation::ReportMirror { forget: false, .. } => READERS,
         Mutation::ReportMirror { volume: own(), report: Default::default(), forget: false };
@@ -269,6 +270,7 @@ table!(queries: Query;
     Query::Tail(_) => DATA, Query::Tail(own());
     Query::Forks(_) => DATA, Query::Forks(own());
     Query::StoredStripes { .. } => DATA, Query::StoredStripes { volume: own(), datafiles: vec![] };
+    Query::Offsite { .. } => DATA, Query::Offsite { volume: own() };
     Query::LostRecords { .. } => DATA, Query::LostRecords { volume: own(), first: DatafileId(0) };
     Query::OfferShard { .. } => VOLUME,
         Query::OfferShard { volume: own(), datafile: DatafileId(1), shard: 0, backend: BackendId(1) };

@@ -109,6 +109,7 @@ wire_oneof!(Mutation in mutation;
         SetMemberAddress = SetMemberAddress { member, address },
         FenceClients = FenceClients { names },
         SetTailLog = SetTailLog { volume, log },
+        SetOffsiteWithin = SetOffsiteWithin { volume, within_ms },
         SetFsync = SetFsync { volume, mode },
         SetHandover = SetHandover { volume, handover },
         SetLabelSecret = SetLabelSecret { volume, epoch, secret },
@@ -148,6 +149,7 @@ wire_oneof!(Query in query;
         ReleasedRecord = AskReleasedRecord { volume, datafile },
         Tombstones = AskTombstones { volume, datafile, backend, shard },
         StoredStripes = AskStoredStripes { volume, datafiles },
+        Offsite = AskOffsite { volume },
         LostRecords = AskLostRecords { volume, first },
         OfferShard = AskOfferShard { volume, datafile, shard, backend },
         SetAsideTail = AskSetAsideTail { volume, state },
@@ -180,7 +182,7 @@ wire_oneof!(Answer in answer;
         Volume, Volumes, Records, Backends, BackendFacts, Agents, BackendShards, Placement, Status,
         Members, Settings, Tokens, Certificate, CertificateLife, RemovedVolumes, FencedClients,
         Processes, Clients, WebTicket, Tail, Retention, History, Audit, LeaseHolder, HasRetention,
-        Skipped, AccessRules, StorageLimits, Homes, Forks,
+        Skipped, AccessRules, StorageLimits, Offsite, Homes, Forks,
     }
     units { Done }
 );

@@ -13,9 +13,9 @@ use crate::api::{
     TokenInfo, UploadReport, Verdict, Volume, VolumeSettings, VolumeTail,
 };
 use crate::internal::{
-    AbsentTails, BackendClaim, DiskCondition, MirrorReport, SafeState, SetAsideStatus,
-    StorageClaim, StorageKind, SurvivingState, VolumeCapacity, VolumeFork, VolumeForks,
-    VolumeSegment, VolumeStorage,
+    AbsentTails, BackendClaim, DiskCondition, MirrorReport, OffsiteStatus, SafeState,
+    SetAsideStatus, StorageClaim, StorageKind, SurvivingState, VolumeCapacity, VolumeFork,
+    VolumeForks, VolumeSegment, VolumeStorage,
 };
 use crate::query::{Answer, Query};
 use crate::server::{CallError, RequestId};
@@ -317,7 +317,8 @@ arb_struct!(ClientReport {
     upload,
     overdue_snapshot,
     snapshot_bytes,
-    is_nearly_full
+    is_nearly_full,
+    slowdown
 });
 arb_struct!(OverdueSnapshot { late_s, problem });
 arb_enum!(FsyncMode: |_| Self::Local, |_| Self::Remote, |r| Self::Degrade(Arb::arb(r)));
@@ -603,6 +604,15 @@ arb_struct!(SurvivingState {
     newer_bytes,
     position
 });
+arb_struct!(OffsiteStatus {
+    within_ms,
+    waiting_bytes,
+    age_ms,
+    all_waiting_bytes,
+    bytes_per_s,
+    is_held_up,
+    is_counting
+});
 arb_struct!(VolumeCapacity {
     total_bytes,
     free_bytes,
@@ -634,6 +644,8 @@ arb_struct!(VolumeStatus {
     tail_absent,
     unrecorded,
     capacity,
+    offsite,
+    slowdown,
     mirrors,
     to_reencode,
     name,
@@ -791,6 +803,7 @@ arb_enum!(Mutation:
     |r| Self::RenameVolume { volume: Arb::arb(r), name: Arb::arb(r) },
     |r| Self::SetPolicy { volume: Arb::arb(r), policy: Arb::arb(r) },
     |r| Self::SetTailLog { volume: Arb::arb(r), log: Arb::arb(r) },
+    |r| Self::SetOffsiteWithin { volume: Arb::arb(r), within_ms: Arb::arb(r) },
     |r| Self::SetFsync { volume: Arb::arb(r), mode: Arb::arb(r) },
     |r| Self::SetStranded { volume: Arb::arb(r), client: Arb::arb(r), data: Arb::arb(r) },
     |r| Self::SetHandover { volume: Arb::arb(r), handover: Arb::arb(r) },
@@ -888,6 +901,7 @@ arb_enum!(Query:
     |r| Self::StorageLimits { volume: Arb::arb(r) },
     |r| Self::Forks(Arb::arb(r)),
     |r| Self::StoredStripes { volume: Arb::arb(r), datafiles: Arb::arb(r) },
+    |r| Self::Offsite { volume: Arb::arb(r) },
     |r| Self::LostRecords { volume: Arb::arb(r), first: Arb::arb(r) },
     |r| Self::OfferShard { volume: Arb::arb(r), datafile: Arb::arb(r), shard: Arb::arb(r), backend: Arb::arb(r) },
     |r| Self::SetAsideTail { volume: Arb::arb(r), state: Arb::arb(r) },
@@ -923,6 +937,7 @@ arb_enum!(Answer:
     |r| Self::Forks(Arb::arb(r)),
     |r| Self::Homes(crate::internal::Homes { main: Arb::arb(r), is_copy: Arb::arb(r), changed_ms: Arb::arb(r) }),
     |r| Self::AccessRules(Arb::arb(r)),
+    |r| Self::Offsite(Arb::arb(r)),
     |r| Self::StorageLimits(Arb::arb(r)),
     |r| Self::Skipped(Arb::arb(r)),
     |_| Self::Done,

@@ -10,9 +10,9 @@ use crate::api::{
     TailSegment, TokenInfo, UploadReport, Verdict, Volume, VolumeSettings, VolumeTail,
 };
 use crate::internal::{
-    AbsentTails, BackendClaim, DiskCondition, MirrorReport, SafeState, SetAsideStatus,
-    StorageClaim, StorageKind, SurvivingState, TimeGap, VolumeCapacity, VolumeSegment,
-    VolumeStorage, WitnessedTime,
+    AbsentTails, BackendClaim, DiskCondition, MirrorReport, OffsiteStatus, SafeState,
+    SetAsideStatus, StorageClaim, StorageKind, SurvivingState, TimeGap, VolumeCapacity,
+    VolumeSegment, VolumeStorage, WitnessedTime,
 };
 use crate::raft::RaftRpc;
 use crate::status::{
@@ -194,7 +194,8 @@ wire_struct!(ClientReport {
     upload,
     overdue_snapshot,
     snapshot_bytes,
-    is_nearly_full
+    is_nearly_full,
+    slowdown
 });
 wire_struct!(OverdueSnapshot { late_s, problem });
 super::wire_oneof!(FsyncMode in fsync_mode; fields {} values { Degrade } units { Local, Remote });
@@ -511,6 +512,15 @@ wire_struct!(SurvivingState {
     newer_bytes,
     position
 });
+wire_struct!(OffsiteStatus {
+    within_ms,
+    waiting_bytes,
+    age_ms,
+    all_waiting_bytes,
+    bytes_per_s,
+    is_held_up,
+    is_counting
+});
 wire_struct!(VolumeCapacity {
     total_bytes,
     free_bytes,
@@ -532,6 +542,8 @@ wire_struct!(VolumeStatus {
     tail_absent,
     unrecorded,
     capacity,
+    offsite,
+    slowdown,
     mirrors,
     name,
     policy,

@@ -11,5 +11,6 @@ pub use crate::api::tail::{AbsentTails, VolumeSegment};
 pub use crate::capacity::{VolumeCapacity, expected_shares};
 pub use crate::cluster_clock::ClusterClock;
 pub use crate::status::local_admin::with_local_admin;
+pub use crate::status::offsite::{OFFSITE_WITHIN_MS, OffsiteStatus};
 pub use crate::status::safe_state::{SafeState, SetAsideStatus, SurvivingState};
 pub use crate::witnessed_time::{TimeGap, WitnessedTime};

@@ -6,6 +6,7 @@
 mod backend_state;
 mod finding_kind;
 pub(crate) mod local_admin;
+pub(crate) mod offsite;
 pub(crate) mod safe_state;
 
 pub use backend_state::BackendState;
@@ -207,6 +208,12 @@ pub struct VolumeStatus {
     /// What the disks hold at the policy. `None` if they cannot meet it, and from older versions.
     #[serde(default)]
     pub capacity: Option<crate::internal::VolumeCapacity>,
+    /// What is only at home. `None` unless `--offsite-within` is longer than its default and a leader answers.
+    #[serde(default)]
+    pub offsite: Option<crate::internal::OffsiteStatus>,
+    /// Why the writer delays writes, and what would help; empty if it does not.
+    #[serde(default)]
+    pub slowdown: String,
 }
 
 impl VolumeStatus {

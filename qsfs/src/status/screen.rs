@@ -81,12 +81,13 @@ pub(super) fn render(status: &Status, circumstances: &Circumstances) -> String {
     };
     let date = units::date(circumstances.now_ms);
     let verdict = format!("{:<56}{date}", super::verdict(status));
-    let mut summary = vec![
-        at_risk(&status.volumes),
+    let mut summary = vec![at_risk(&status.volumes)];
+    summary.extend(limit(only_at_home(&status.volumes), UPLOAD_LINES_MAX));
+    summary.extend([
         status_text::resilver_line(&status.resilver),
         status_text::metadata_line(status),
         super::recovery_line(status),
-    ];
+    ]);
     let to_reencode: u64 = status.volumes.iter().map(|volume| volume.to_reencode).sum();
     if to_reencode > 0 {
         summary.push(format!(
@@ -95,6 +96,7 @@ pub(super) fn render(status: &Status, circumstances: &Circumstances) -> String {
     }
     summary.extend(status_text::forecast_line(status));
     summary.extend(limit(uploads(&status.volumes), UPLOAD_LINES_MAX));
+    summary.extend(slowdown(&status.volumes));
     summary.extend(limit(retentions(&status.volumes), RETENTION_LINES_MAX));
     summary.extend(limit(mirrors(&status.volumes), MIRROR_LINES_MAX));
     summary.extend(mounts(&status.volumes));
@@ -263,6 +265,34 @@ fn uploads(volumes: &[VolumeStatus]) -> Vec<String> {
         .iter()
         .map(|(name, upload)| format!("upload of {}: {upload}", cut(name, NAME_COLUMNS)));
     lines.collect()
+}
+
+/// One line for each volume with data that waits at home, the oldest first.
+fn only_at_home(volumes: &[VolumeStatus]) -> Vec<String> {
+    let all = volumes
+        .iter()
+        .filter_map(|volume| Some((&volume.name, volume.offsite?)));
+    let mut waiting = Vec::from_iter(all.filter(|(_, offsite)| offsite.waiting_bytes > 0));
+    waiting.sort_by_key(|(_, offsite)| Reverse(offsite.age_ms));
+    let lines = waiting
+        .iter()
+        .map(|(name, offsite)| format!("{}, only at home: {offsite}", cut(name, NAME_COLUMNS)));
+    lines.collect()
+}
+
+/// Why the writer of the first such volume slows its programs down. The volumes share the link.
+fn slowdown(volumes: &[VolumeStatus]) -> Vec<String> {
+    let slowed = volumes.iter().find(|volume| !volume.slowdown.is_empty());
+    slowed.map_or_else(Vec::new, |volume| {
+        let name = cut(&volume.name, NAME_COLUMNS);
+        wrap(
+            "",
+            &format!(
+                "{name}, writers are slowed down: {}",
+                printable(&volume.slowdown)
+            ),
+        )
+    })
 }
 
 /// One line for each volume with retention, beginning with the volume that holds most.

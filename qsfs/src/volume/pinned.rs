@@ -28,6 +28,8 @@ pub(crate) enum WithoutCluster {
     Fail,
     /// It soon goes on with the name that the volume had when it was last opened here.
     UseLastName,
+    /// It uses that name only if a node without a majority answers, as at a home whose internet is down.
+    UseLastNameIfCutOff,
 }
 
 fn pinned_id(name: &VolumeName) -> Option<VolumeId> {
@@ -78,9 +80,12 @@ pub(crate) async fn present_name(
     let request = client.volume_by_id(id);
     let is_silence = |error: &MetadError| error.kind() == ErrorKind::NoQuorum;
     let volume = match without_cluster {
-        WithoutCluster::Fail => match request.await {
-            Err(error) if is_silence(&error) => return Err(error.into()),
-            answer => answer.ok(),
+        WithoutCluster::Fail | WithoutCluster::UseLastNameIfCutOff => tokio::select! {
+            answer = request => match answer {
+                Err(error) if is_silence(&error) => return Err(error.into()),
+                answer => answer.ok(),
+            },
+            () = client.until_node_is_cut_off(), if without_cluster != WithoutCluster::Fail => None,
         },
         WithoutCluster::UseLastName => {
             let answer = tokio::time::timeout(SHORT_WAIT, request).await;

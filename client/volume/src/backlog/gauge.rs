@@ -127,10 +127,14 @@ impl PushGauge {
         let is_outdated =
             now > self.busy_at + FORGET_AFTER || sample.upload_limit != before.upload_limit;
         if is_outdated || self.is_stalled() {
-            self.steps.clear();
-            self.rate = None;
-            self.waited = Duration::ZERO;
+            self.forget_rate();
         }
+    }
+
+    pub(super) fn forget_rate(&mut self) {
+        self.steps.clear();
+        self.rate = None;
+        self.waited = Duration::ZERO;
     }
 
     fn add_step(&mut self, bytes: u64) {

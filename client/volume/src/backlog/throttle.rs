@@ -10,6 +10,7 @@
 
 use super::gauge::{PushGauge, PushSample, time_for};
 use super::large_copy::RecentWrites;
+use super::offsite::{OffsiteBudget, OffsiteObstacle};
 use super::{AT_RISK_TIME, BacklogStatus, MaxAtRisk};
 use crate::space_check::scale;
 use std::time::Duration;
@@ -17,7 +18,7 @@ use std::time::Duration;
 /// The lowest possible limit of the backlog. It must exceed a single write, which may have 1 MiB.
 pub const LIMIT_BYTES_MIN: u64 = 4 << 20;
 /// The rate on the wire that is assumed before one is measured: 2 Mbit/s, the slowest link that is supported.
-const SLOWEST_LINK_BYTES_PER_S: u64 = 250_000;
+pub(super) const SLOWEST_LINK_BYTES_PER_S: u64 = 250_000;
 /// The part of the allowed time that the backlog may fill, in percent. The rest is a margin in case the rate was
 /// overestimated.
 const USED_TIME_PERCENT: u64 = 80;
@@ -43,6 +44,11 @@ const GIVE_WAY_BYTES_PER_S_MIN: u64 = 8 << 20;
 pub(super) struct WriteThrottle {
     pub(super) gauge: PushGauge,
     pub(super) recent: RecentWrites,
+    pub(super) offsite: OffsiteBudget,
+    /// Whether the newest push goes only to the disks at home.
+    pushes_home: bool,
+    /// Whether the queue of the push has been empty since that was decided.
+    was_idle: bool,
     pub(super) max_at_risk: MaxAtRisk,
     /// Bytes of the backlog that fit locally; `None` if that is unknown.
     pub(super) room_bytes: Option<u64>,
@@ -61,7 +67,8 @@ impl WriteThrottle {
         self.gauge.observe(now, sample);
         self.observed = true;
         self.written_bytes = 0;
-        let delays_end = self.position().is_none() || self.gauge.rate().is_some() != was_measured;
+        self.was_idle |= sample.sealed_bytes == 0;
+        let delays_end = !self.is_slowing() || self.gauge.rate().is_some() != was_measured;
         if delays_end {
             self.paid_until = now;
         }
@@ -72,14 +79,23 @@ impl WriteThrottle {
     pub(super) fn write(&mut self, now: Duration, bytes: u64) -> Duration {
         self.written_bytes += bytes;
         self.recent.add(now, bytes);
-        let Some((above_start, below_limit)) = self.position() else {
+        let delay = |(above_start, below_limit), rate| {
+            time_for(
+                scale(bytes, above_start, below_limit).min(bytes * SLOWEST_PART),
+                rate,
+            )
+        };
+        // Delays at the assumed rate end with the first stored piece, so a fast link hardly holds up a writer.
+        let for_push = self
+            .position()
+            .map(|at| delay(at, self.gauge.rate().unwrap_or_else(|| self.safe_rate())));
+        let for_link = self
+            .offsite_position()
+            .map(|at| delay(at, self.offsite.bytes_per_s()));
+        let Some(own) = for_push.max(for_link) else {
             self.paid_until = now;
             return Duration::ZERO;
         };
-        let weighted = scale(bytes, above_start, below_limit).min(bytes * SLOWEST_PART);
-        // Delays at the assumed rate end with the first stored piece, so a fast link hardly holds up a writer.
-        let rate = self.gauge.rate().unwrap_or_else(|| self.safe_rate());
-        let own = time_for(weighted, rate);
         // All writers share one queue, so together they get the rate, however many they are.
         self.paid_until = (self.paid_until.max(now) + own).min(now + DELAY_MAX);
         match self.paid_until - now {
@@ -102,6 +118,43 @@ impl WriteThrottle {
         let used = self.left_bytes() + sample.uncommitted_stored_bytes.max(reserved);
         let start = limit / 2 + reserved / 2;
         (used > start).then(|| (used - start, limit.saturating_sub(used)))
+    }
+
+    /// The same for what waits at home.
+    fn offsite_position(&self) -> Option<(u64, u64)> {
+        let unpushed_bytes = self.gauge.sample.unpushed_bytes + self.written_bytes;
+        self.pushes_home
+            .then(|| self.offsite.position(unpushed_bytes))?
+    }
+
+    fn is_slowing(&self) -> bool {
+        self.position().is_some() || self.offsite_position().is_some()
+    }
+
+    /// Returns why writers are slowed down, unless they are not, or only the disks at home hold them up.
+    pub(super) fn slowdown(&self) -> Option<OffsiteObstacle> {
+        match self.offsite.limit() {
+            Ok((_, limit)) => self.offsite_position().map(|_| limit),
+            Err(obstacle) => self.position().map(|_| obstacle),
+        }
+    }
+
+    /// Whether a push would gain from staying at home. Behind data that waits there, it would make no state safe.
+    pub(super) fn prefers_home(&self, now: Duration) -> bool {
+        self.recent.had_large_copy(now)
+            || self.position().is_some()
+            || (self.pushes_home && !self.was_idle)
+            || self.offsite.is_behind_by_choice()
+    }
+
+    /// Decides whether the next push goes only to the disks at home.
+    pub(super) fn choose_home(&mut self, now: Duration, fits: bool) -> bool {
+        let is_chosen = fits && self.offsite.limit().is_ok() && self.prefers_home(now);
+        if std::mem::replace(&mut self.pushes_home, is_chosen) != is_chosen {
+            self.gauge.forget_rate();
+        }
+        self.was_idle = false;
+        is_chosen
     }
 
     /// Whether the push is fast, and the backlog is far from the point at which writers are slowed down.
@@ -174,7 +227,7 @@ impl WriteThrottle {
             bytes_per_s: rate.unwrap_or(0),
             eta_s: rate.map(|rate| left_bytes.div_ceil(rate)),
             moving,
-            writers_slowed: self.position().is_some(),
+            writers_slowed: self.is_slowing(),
         }
     }
 }

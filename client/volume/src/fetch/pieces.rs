@@ -132,7 +132,7 @@ impl Fetcher {
             let observation = Observation {
                 round_trip: traffic.round_trip,
                 received_bytes: traffic.received_bytes,
-                avoided: self.backends.avoided(*id),
+                avoided: self.backends.avoided(*id) || self.is_cut_off_from(*id),
                 is_remote: remote.contains(id),
             };
             (*id, observation)

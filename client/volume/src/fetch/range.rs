@@ -3,6 +3,7 @@
 //! The schedule chooses the pieces and replaces those that fail. If too few shards are left, the record is requested
 //! again, and all shards are tried again for a while.
 
+use super::reach::Reach;
 use super::schedule::{Delivery, Need, Want};
 use super::{Chunks, FetchError, Fetcher, Object, TRY_AGAIN_FOR, search};
 use bytes::Bytes;
@@ -94,6 +95,7 @@ impl Fetcher {
         class: Class,
         transfer: Transfer,
     ) -> Result<(Arc<Object>, Vec<Bytes>), FetchError> {
+        self.check_shards_in_reach(object.record())?;
         let mut outcome = self
             .try_range(&object, range.clone(), class, transfer, &[])
             .await;
@@ -130,6 +132,9 @@ impl Fetcher {
                     newer = self.newer_record(object.record()) => newer?,
                 };
             }
+            if moved.is_none() && searched && self.needs_absent_home(object.record()) {
+                return Err(error);
+            }
             if let Some(record) = moved {
                 object = Arc::new(object.with_record(record)?);
                 if object.has_header() {
@@ -147,6 +152,11 @@ impl Fetcher {
         &self,
         known: &EncodingRecord,
     ) -> Result<Option<EncodingRecord>, FetchError> {
+        if self.reach() == Reach::CutOffNode {
+            self.check_shards_in_reach(known)?;
+            let stale = self.record_for_read(known.datafile).await.ok();
+            return Ok(stale.filter(|record| record.version > known.version));
+        }
         let _ = self.backends.refresh(Duration::from_millis(500)).await;
         match self.record(known.datafile).await {
             Ok(record) => Ok((record.version != known.version).then_some(record)),

@@ -2,16 +2,24 @@
 //!
 //! The session polls metad and reports the outcome here. metad counts as away only after [`AWAY_AFTER`], which is
 //! longer than any read waits for it. Even then the backends are read for as long as one of them answers, because a
-//! datafile whose record is in memory does not need metad.
+//! datafile whose record is in memory does not need metad. Other records come from a node that is cut off from its
+//! majority, if one answers.
 
-use super::Fetcher;
+use super::{FetchError, Fetcher};
+use futures::StreamExt;
 use parking_lot::Mutex;
 use qsfs_fs::store_api::StoreError;
-use qsfs_zstor::id::DatafileId;
+use qsfs_proto::api::{MetadError, Verdict};
+use qsfs_zstor::codec::TooFewShards;
+use qsfs_zstor::id::{BackendId, DatafileId};
+use qsfs_zstor::record::EncodingRecord;
+use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
 
 /// metad counts as away when all polls have failed for this long.
 const AWAY_AFTER: Duration = Duration::from_secs(30);
@@ -21,6 +29,10 @@ const PING_EVERY: Duration = Duration::from_millis(500);
 const GRACE: Duration = Duration::from_secs(1);
 /// A read gets the grace if no read was refused for this long.
 const GRACE_AFTER: Duration = Duration::from_secs(5);
+/// A read waits this long for the leader, before it asks the other nodes too.
+const LEADER_HEAD_START: Duration = Duration::from_secs(1);
+/// How long the node of the own home may take for an answer while metad is away.
+const STALE_ANSWER_MAX: Duration = Duration::from_secs(5);
 
 /// Which part of the cluster answers, as far as is known.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -28,6 +40,8 @@ pub(crate) enum Reach {
     /// metad answers, or has not been silent for long.
     #[default]
     Cluster,
+    /// A metadata node without a majority answers.
+    CutOffNode,
     /// metad is away, but backends may answer.
     OnlyBackends,
     Nothing,
@@ -36,7 +50,7 @@ pub(crate) enum Reach {
 impl Reach {
     const fn allows_read(self, has_record: bool) -> bool {
         match self {
-            Self::Cluster => true,
+            Self::Cluster | Self::CutOffNode => true,
             Self::OnlyBackends => has_record,
             Self::Nothing => false,
         }
@@ -65,6 +79,10 @@ impl FailedPolls {
 pub(super) struct Reachability {
     reach: watch::Sender<Reach>,
     refused_at: Mutex<Option<Instant>>,
+    /// Whether a read has not got its record from the leader since the last successful poll.
+    is_leader_late: AtomicBool,
+    /// The backends that have not answered their last ping during [`Reach::CutOffNode`].
+    silent: Mutex<BTreeSet<BackendId>>,
 }
 
 impl Fetcher {
@@ -74,6 +92,9 @@ impl Fetcher {
 
     /// Notes that metad has answered.
     pub(crate) fn note_metad_answers(&self) {
+        self.reachability
+            .is_leader_late
+            .store(false, Ordering::Relaxed);
         if self.reach() != Reach::Cluster {
             self.reachability.reach.send_replace(Reach::Cluster);
             tracing::info!("the cluster answers again");
@@ -83,26 +104,148 @@ impl Fetcher {
     /// Notes that metad is away.
     pub(crate) fn note_metad_is_away(&self) {
         if self.reach() == Reach::Cluster {
-            self.reachability.reach.send_replace(Reach::OnlyBackends);
+            self.reachability.silent.lock().clear();
+            let has_stale_records = self.reachability.is_leader_late.load(Ordering::Relaxed);
+            self.reachability.reach.send_replace(if has_stale_records {
+                Reach::CutOffNode
+            } else {
+                Reach::OnlyBackends
+            });
             tracing::warn!(
-                "the cluster is away; reads of data that is not local fail until it answers again"
+                "the cluster is away; until it answers again, only the cache and the disks at home can be read"
             );
         }
     }
 
-    /// Checks whether a backend answers whenever metad is away. Runs until the future is dropped.
+    /// Checks which nodes and backends answer whenever metad is away. Runs until the future is dropped.
     pub(crate) async fn watch_backends(self: Arc<Self>) {
         let reach = &self.reachability.reach;
-        let mut changes = reach.subscribe();
-        while changes.wait_for(|now| *now != Reach::Cluster).await.is_ok() {
-            let found = match self.backends.any_answers().await {
-                true => Reach::OnlyBackends,
-                false => Reach::Nothing,
-            };
-            reach.send_if_modified(|now| {
-                *now != Reach::Cluster && std::mem::replace(now, found) != found
-            });
-            tokio::time::sleep(PING_EVERY).await;
+        let nodes = async {
+            let mut changes = reach.subscribe();
+            while changes.wait_for(|now| *now != Reach::Cluster).await.is_ok() {
+                self.look_for_cut_off_node().await;
+                sleep(PING_EVERY).await;
+            }
+        };
+        let backends = async {
+            let mut changes = reach.subscribe();
+            while changes.wait_for(|now| *now != Reach::Cluster).await.is_ok() {
+                self.ping_backends().await;
+                sleep(PING_EVERY).await;
+            }
+        };
+        tokio::join!(nodes, backends);
+    }
+
+    fn change_reach(&self, from: &[Reach], to: Reach) {
+        let reach = &self.reachability.reach;
+        reach.send_if_modified(|now| from.contains(now) && std::mem::replace(now, to) != to);
+    }
+
+    async fn look_for_cut_off_node(&self) {
+        match timeout(STALE_ANSWER_MAX, self.cluster.stale_backends()).await {
+            Ok(Some(listed)) => {
+                self.backends.add_unknown(listed);
+                self.change_reach(&[Reach::OnlyBackends, Reach::Nothing], Reach::CutOffNode);
+            }
+            _ => self.change_reach(&[Reach::CutOffNode], Reach::OnlyBackends),
+        }
+    }
+
+    async fn ping_backends(&self) {
+        let mut pings = self.backends.ping_all();
+        let mut any_answers = false;
+        while let Some((id, answers)) = pings.next().await {
+            if answers {
+                any_answers = true;
+                self.reachability.silent.lock().remove(&id);
+                self.change_reach(&[Reach::Nothing], Reach::OnlyBackends);
+            } else if self.reach() == Reach::CutOffNode {
+                self.reachability.silent.lock().insert(id);
+            }
+        }
+        if !any_answers {
+            self.change_reach(&[Reach::OnlyBackends], Reach::Nothing);
+        }
+    }
+
+    /// Whether this home is cut off, and the backend is on the other side. No leader can tell that then.
+    pub(super) fn is_cut_off_from(&self, id: BackendId) -> bool {
+        self.reach() == Reach::CutOffNode && self.reachability.silent.lock().contains(&id)
+    }
+
+    /// Fails if this home is cut off from too many shards of a record.
+    pub(super) fn check_shards_in_reach(&self, record: &EncodingRecord) -> Result<(), FetchError> {
+        if self.reach() != Reach::CutOffNode {
+            return Ok(());
+        }
+        let shards = 0..record.shards.len();
+        let failed = Vec::from_iter(
+            shards.filter(|shard| self.is_cut_off_from(record.shards[*shard].backend)),
+        );
+        let (usable, needed) = (record.shards.len() - failed.len(), record.geometry.data());
+        // If no backend answers, the agent of this home may just be starting.
+        if usable >= needed || usable == 0 {
+            return Ok(());
+        }
+        let reason = "the other backends do not answer".to_owned();
+        Err(FetchError::TooFewShards(
+            TooFewShards {
+                row: 0,
+                usable,
+                needed,
+                failed,
+            },
+            reason,
+        ))
+    }
+
+    /// Whether metad counts so many backends as down, some of them remote, that a failed read is not worth repeating.
+    pub(super) fn needs_absent_home(&self, record: &EncodingRecord) -> bool {
+        let is_down = |id: &BackendId| {
+            self.backends
+                .describe(*id)
+                .is_some_and(|one| one.verdict >= Verdict::Down)
+        };
+        let down = Vec::from_iter(
+            record
+                .shards
+                .iter()
+                .map(|shard| shard.backend)
+                .filter(is_down),
+        );
+        down.len() > record.geometry.parity()
+            && self.backends.remote().iter().any(|id| down.contains(id))
+    }
+
+    /// Returns the record of a datafile from the leader, or from any node if the leader is late. If that record is
+    /// outdated, the read fails to find its shards and asks the leader.
+    pub(super) async fn record_for_read(
+        &self,
+        id: DatafileId,
+    ) -> Result<EncodingRecord, FetchError> {
+        let is_late = &self.reachability.is_leader_late;
+        if self.reach() == Reach::CutOffNode {
+            let found = timeout(STALE_ANSWER_MAX, self.cluster.stale_record(self.volume, id)).await;
+            let reason = "the nodes that answer do not know this datafile";
+            return found
+                .ok()
+                .flatten()
+                .ok_or_else(|| MetadError::NoQuorum(reason.to_owned()).into());
+        }
+        let stale = async {
+            if !is_late.load(Ordering::Relaxed) {
+                sleep(LEADER_HEAD_START).await;
+            }
+            self.cluster.stale_record(self.volume, id).await
+        };
+        tokio::select! {
+            biased;
+            record = self.record(id) => record,
+            Some(record) = stale => {
+                is_late.store(true, Ordering::Relaxed);
+                Ok(record)
+            }
         }
     }
 
@@ -142,7 +285,7 @@ impl Fetcher {
         };
         let mut changes = self.reachability.reach.subscribe();
         let allowed = changes.wait_for(|reach| reach.allows_read(has_record));
-        if tokio::time::timeout(grace, allowed).await.is_ok() {
+        if timeout(grace, allowed).await.is_ok() {
             return Ok(());
         }
         *self.reachability.refused_at.lock() = Some(Instant::now());

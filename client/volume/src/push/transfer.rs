@@ -144,11 +144,14 @@ pub(super) async fn transfer_or_continue(
     {
         Some(upload) => upload,
         None => {
-            let geometry = match geometry_with_margin(context, file) {
+            let at_home = context.geometry_at_home(file).await;
+            let geometry = match at_home.or_else(|| geometry_with_margin(context, file)) {
                 Some(geometry) => geometry,
                 None => fitting_geometry(context, &BTreeSet::new()).await,
             };
-            begin(context, file, geometry).await?
+            let mut upload = begin(context, file, geometry).await?;
+            upload.stays_at_home = at_home.is_some();
+            upload
         }
     };
     encoded();

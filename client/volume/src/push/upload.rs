@@ -7,6 +7,7 @@
 //! Copies that compaction has made hold only data that is committed already. While programs use the mount, they are
 //! pushed piece by piece with pauses and as background traffic, unless something waits for them.
 
+use super::at_home::HomeDisks;
 use super::spool::{GROUP_BUFFERS, Spool};
 use super::transfer::{
     PLACEMENTS_MAX, ROW_BYTES_MAX, StoredStripe, TransferContext, TransferError,
@@ -105,6 +106,8 @@ impl<'a> UploadRoute<'a> {
 /// An encoded datafile on its way to the backends.
 pub(super) struct Upload {
     conditions: Conditions,
+    /// Whether the other locations are left out, as long as the disks at home take the stripe.
+    pub(super) stays_at_home: bool,
     /// When the upload began. This is wall-clock time, because that clock also advances while the machine sleeps.
     begun: SystemTime,
     stripe: Stripe,
@@ -136,6 +139,7 @@ impl Upload {
     pub(super) fn new(stripe: Stripe, spool: Spool, conditions: Conditions) -> Self {
         Self {
             conditions,
+            stays_at_home: false,
             begun: SystemTime::now(),
             stripe,
             encoder: Arc::new(StripeEncoder::new(stripe)),
@@ -379,6 +383,12 @@ impl Attempt<'_> {
         let mut without = route.backends.unfit();
         let policy = &self.upload.conditions.policy;
         let geometry = self.upload.geometry();
+        if self.upload.stays_at_home
+            && let Some(placement) =
+                HomeDisks::of(route.backends, unfit).place(policy, geometry, shard_bytes, kept)
+        {
+            return Ok(placement);
+        }
         let mut refusal = None;
         let is_narrowed = geometry != policy.geometry && !self.upload.has_names_geometry();
         if !is_narrowed && kept.iter().all(Option::is_none) {

@@ -1,5 +1,6 @@
 //! The push task: feeds the [`Lifecycle`] core with what happened and carries out its actions.
 
+use super::at_home::WAITS_FOR_LINK;
 use super::committed_data::CommitListener;
 use super::interrupted::InterruptedUploads;
 use super::lifecycle::{Lifecycle, PushAction, PushEvent, Sealed};
@@ -462,7 +463,15 @@ impl PushWorker {
             if stripe.full_policy {
                 tracing::debug!(parent: &span, "committed");
             } else {
-                tracing::warn!(parent: &span, missing = %stripe.missing, "committed below policy");
+                if stripe.missing.starts_with(WAITS_FOR_LINK) {
+                    tracing::debug!(parent: &span, "committed at home");
+                    let backlog = self.context.store.backlog();
+                    backlog.with_offsite(|budget, _| {
+                        budget.uncounted_bytes += stripe.record.plain_bytes
+                    });
+                } else {
+                    tracing::warn!(parent: &span, missing = %stripe.missing, "committed below policy");
+                }
                 degraded.push(*id);
                 missing = stripe.missing;
             }

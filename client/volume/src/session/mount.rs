@@ -238,6 +238,11 @@ impl Mount {
             disk_full: self.cache.full().unwrap_or_default(),
             snapshot_bytes: self.namespace().snapshot_bytes(),
             is_nearly_full: self.compaction.is_nearly_full(),
+            slowdown: store
+                .backlog()
+                .slowdown()
+                .map(|why| why.to_string())
+                .unwrap_or_default(),
             overdue_snapshot: self.keeper.overdue(std::time::Instant::now()),
             upload: backlog.moving.then_some(UploadReport {
                 left_bytes: backlog.left_bytes,

@@ -13,6 +13,7 @@
 use super::Session;
 use super::inputs::{has_forked, has_other_writer, records_for_recovery};
 use super::role::RoleEvent;
+use super::role::main_home::{HomeMountKind, MainHome};
 use super::view::VolumeView;
 use crate::error::MountError;
 use crate::lease::{self, HeldLease};
@@ -79,6 +80,11 @@ impl Session {
 
     /// Takes the role that a normal start would take now. After an error, the session is still offline.
     pub(super) async fn reconnect(&self, view: &VolumeView) -> Result<(), MountError> {
+        // A front end that keeps its role is mounted again instead.
+        let must_wait = |kind| kind != HomeMountKind::InPlace || view.main == MainHome::Unknown;
+        if self.terms.home_kind().is_some_and(must_wait) {
+            return Ok(());
+        }
         match self.join_cluster(view).await {
             Ok(()) => Ok(()),
             Err(ReconnectError::Failed(error)) => {
@@ -107,11 +113,18 @@ impl Session {
         if key.retired().count > 0 && !self.rollbacks.is_abandoned_now().await? {
             self.set_key(&key);
         }
-        let lease = match self.terms.read_only {
+        let is_home = self.terms.home.is_some();
+        let lease = match self.terms.read_only || !self.may_ask_for_lease(view) {
             true => None,
             false => lease::if_free(
-                lease::acquire_at_start(cluster, self.volume.id, self.terms.holder_id, &key, false)
-                    .await,
+                lease::acquire_at_start(
+                    cluster,
+                    self.volume.id,
+                    self.terms.holder_id,
+                    &key,
+                    is_home,
+                )
+                .await,
             )?,
         };
         let Some(lease) = lease else {
@@ -242,7 +255,8 @@ impl Session {
 /// Returns the message of a session that waits for the cluster.
 pub(super) fn waiting_text(cause: &str) -> String {
     format!(
-        "this mount is read-only and has only its local data, until it can use the cluster again ({cause})"
+        "this mount is read-only and has only its local data and the disks of its home, until it can use the cluster \
+         again ({cause})"
     )
 }
 

@@ -292,9 +292,7 @@ impl SessionPlan<'_> {
             tokio::runtime::Handle::current(),
         ));
         store.set_policy(volume.policy);
-        store
-            .tail
-            .with(|tail| tail.mode = options.fsync.unwrap_or(view.tail.fsync));
+        store.set_fsync(options.fsync.unwrap_or(view.tail.fsync));
         let committed = Arc::new(CommittedData::new(Arc::clone(&namespace), []));
         store.count_contents(&namespace, &committed);
         let gap = report
@@ -404,9 +402,8 @@ impl SessionPlan<'_> {
                 HomeMountKind::Fixed | HomeMountKind::AwaitsLeader
             )
         });
-        if (self.tail.standby && !keeps_role)
-            || (matches!(self.start, Start::Offline(_)) && !parts.read_only)
-        {
+        let is_offline_writer = matches!(self.start, Start::Offline(_)) && !parts.read_only;
+        if (self.tail.standby || is_offline_writer) && !keeps_role {
             filesystem.set_standby();
         }
         if self.sharing.is_some() {
@@ -422,6 +419,7 @@ impl Session {
         self.start_event_loop(events);
         self.watch_volume(is_snapshot);
         self.watch_retention();
+        self.watch_offsite();
         self.fetch_deferred_checkpoints();
         if !self.terms.read_only {
             self.watch_disk();

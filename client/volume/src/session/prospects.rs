@@ -6,6 +6,7 @@ use super::role::dead_end::{DeadEnd, Prospects, ShownHistory};
 use super::rollback::rollback_epoch;
 use super::view::{VolumeView, read_main_home};
 use crate::error::MountError;
+use crate::fetch::reach::Reach;
 use qsfs_zstor::id::Epoch;
 use std::time::{Duration, Instant};
 
@@ -34,8 +35,9 @@ impl Session {
         loop {
             let _ = tokio::time::timeout(LOOK_EVERY, views.changed()).await;
             let view = views.borrow_and_update().clone();
-            let reads_copy = self.context.cluster.reads_copy();
-            leaderless_since = reads_copy.then(|| leaderless_since.unwrap_or_else(Instant::now));
+            let is_leaderless =
+                self.context.cluster.reads_copy() || self.fetcher.reach() == Reach::CutOffNode;
+            leaderless_since = is_leaderless.then(|| leaderless_since.unwrap_or_else(Instant::now));
             let role = self.mount.role.get();
             let looking = async {
                 let view = self.view_for(role, view).await?;

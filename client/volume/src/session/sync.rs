@@ -7,6 +7,7 @@ use crate::backlog::WaitLimit;
 use crate::cluster::PolicyStanding;
 use crate::control::{Progress, Synced};
 use crate::lease;
+use crate::push::at_home::ANSWER_AGE_MAX;
 use crate::push::policy::{below_policy, can_meet_policy};
 use crate::push::{Pusher, SettleError, seal_open_datafiles};
 use crate::store::layout::Stage;
@@ -131,6 +132,9 @@ impl Session {
                 self.stranded.update(USUAL_WINDOW)
             );
         }
+        if !allow_degraded {
+            self.until_offsite(limit, progress).await;
+        }
         let waits = |datafiles: usize| {
             progress(Progress {
                 done_bytes: total_bytes,
@@ -200,6 +204,37 @@ impl Session {
                 Err(SettleError::Deadline { .. }) if Instant::now() < deadline() => {}
                 settled => return settled.map(|()| total_bytes),
             }
+        }
+    }
+
+    /// Waits while data that has stayed at home is being sent. One datafile can take longer than the limit allows
+    /// without progress, so the bytes on the link count here. The caller then checks the records.
+    async fn until_offsite(&self, limit: WaitLimit, progress: &(dyn Fn(Progress) + Send + Sync)) {
+        let backlog = self.local().backlog();
+        let mut progressed = Instant::now();
+        let mut total_bytes = 0;
+        if !self.context.backends.remote().is_empty() {
+            self.context.refresh_offsite(Duration::MAX).await;
+        }
+        while backlog.offsite().is_behind_by_choice()
+            && !backlog.offsite().status.is_held_up
+            && can_meet_policy(&self.context)
+            && Instant::now() + ANSWER_AGE_MAX < limit.deadline(progressed)
+        {
+            if self.context.offsite_progress().is_some() {
+                progressed = Instant::now();
+            }
+            let waiting = backlog.offsite().status;
+            total_bytes = waiting.waiting_bytes.max(total_bytes);
+            progress(Progress {
+                done_bytes: total_bytes - waiting.waiting_bytes,
+                total_bytes,
+                bytes_per_s: waiting.bytes_per_s.unwrap_or(0),
+                eta_s: waiting.eta_s(),
+                ..Progress::default()
+            });
+            tokio::time::sleep(POLICY_LOOK_EVERY).await;
+            self.context.refresh_offsite(POLICY_LOOK_EVERY).await;
         }
     }
 

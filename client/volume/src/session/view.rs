@@ -173,9 +173,7 @@ fn apply_settings(
     let volume = &view.volume;
     store.set_quota(volume.settings.quota_bytes);
     store.set_policy(volume.policy);
-    store
-        .tail
-        .with(|tail| tail.mode = fsync.unwrap_or(view.tail.fsync));
+    store.set_fsync(fsync.unwrap_or(view.tail.fsync));
     *context.policy.lock() = volume.policy;
     context
         .store
@@ -193,6 +191,28 @@ impl Session {
             &self.mount,
             self.terms.tail.fsync,
         );
+    }
+
+    /// Starts the task that tells the writer of a home what waits there. An idle writer asks nothing.
+    pub(super) fn watch_offsite(&self) {
+        let context = self.context.clone();
+        let mount = Arc::clone(&self.mount);
+        let mut views = self.views.subscribe();
+        let watching = async move {
+            let mut answered_at = None;
+            while views.changed().await.is_ok() {
+                let index = context.cluster.applied_index();
+                let may_have_changed =
+                    index != answered_at && !context.backends.remote().is_empty();
+                if mount.pusher().is_some()
+                    && (may_have_changed || context.store.backlog().offsite().is_behind_by_choice())
+                    && context.refresh_offsite(Duration::ZERO).await
+                {
+                    answered_at = index;
+                }
+            }
+        };
+        tokio::spawn(self.tasks.clone().run_until_cancelled_owned(watching));
     }
 
     /// Starts the task that polls metad, applies changed settings, and publishes each view. The mount of a snapshot

@@ -55,6 +55,8 @@ pub(crate) struct Replicator {
     /// The bytes that the push had stored when the tail last waited for the push.
     pushed_bytes: u64,
     last_entry: Instant,
+    /// Whether metad was asked what waits at home, as a remote `fsync` needs to know.
+    knows_offsite: bool,
     /// On a shared volume, the time from which the tail may be shortened again.
     shorten_from: Option<Instant>,
 }
@@ -93,6 +95,7 @@ impl Replicator {
             pace: TailPace::default(),
             repairs: RepairWatch::default(),
             pushed_bytes: 0,
+            knows_offsite: false,
             last_entry: Instant::now(),
             shorten_from: is_shared.then(Instant::now),
         }
@@ -127,6 +130,12 @@ impl Replicator {
                     && !self.writer.is_durable() =>
             {
                 "the agents that answer could all fail together".to_owned()
+            }
+            Ok(())
+                if self.is_remote()
+                    && self.context.store.backlog().offsite().is_behind_by_choice() =>
+            {
+                "fsync waits for earlier data that is still only at home".to_owned()
             }
             Ok(()) => String::new(),
         };
@@ -193,6 +202,10 @@ impl Replicator {
         self.tidy().await;
         self.shorten();
         let remote = self.is_remote();
+        if remote && !std::mem::replace(&mut self.knows_offsite, true) {
+            // An earlier mount may have left data at home.
+            self.context.refresh_offsite(Duration::ZERO).await;
+        }
         let on = remote || !(self.options.off || self.context.backends.hosted().is_empty());
         let begun_ms = now_ms();
         let newest = self.namespace.applied_sequence();
@@ -318,10 +331,14 @@ impl Replicator {
 
     fn end_round(&mut self, sequence: u64, begun_ms: u64, durable: bool) {
         self.round = None;
+        // After the loss of this home, the tail would be of no use without the data that waits there.
+        let is_behind = self.context.store.backlog().offsite().is_behind_by_choice();
+        let catches_up = self.context.offsite_progress().is_some();
         self.progress.with(|state| {
             state.sent = sequence;
             state.unsent_since_ms = begun_ms;
-            if durable {
+            state.durable_entries += u64::from(catches_up);
+            if durable && !is_behind {
                 state.durable = sequence;
                 state.degraded = false;
             }

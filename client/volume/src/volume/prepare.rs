@@ -79,7 +79,17 @@ pub(super) async fn begin_session(
     let allow_offline = options.allow_offline && !options.takeover;
     let setup = LocalSetup::load(options, dir, allow_offline)?;
     let mut obstacle = None;
-    if allow_offline && let Some(cause) = setup.why_offline().await {
+    // These mounts may be read-only anyway.
+    let is_standby = (options.home.is_some() || options.tail.standby) && options.shared.is_none();
+    let cause = match allow_offline {
+        true => setup.why_offline().await,
+        false if is_standby && !options.takeover && setup.known.is_some() => setup
+            .is_cut_off()
+            .await?
+            .then(|| "most metadata nodes do not answer".to_owned()),
+        false => None,
+    };
+    if let Some(cause) = cause {
         match setup.begin_offline(&cause).await {
             Ok(session) => return Ok((session, setup.services())),
             // The cluster may only be slow, so wait for it as usual.
@@ -113,15 +123,11 @@ pub(super) async fn check(options: &VolumeOptions) -> Result<(), MountError> {
     setup.kit_for(&volume).map(drop)
 }
 
-/// Whether the mount of a home finds no leader, but the copy of the metadata at the second home.
+/// Whether the mount of a home finds no leader, but the copy at the second home or a cut-off voter.
 pub async fn finds_only_copy(options: &VolumeOptions) -> Result<bool, MountError> {
     let dir = StateDir::new(&options.state_dir);
-    let metad = LocalSetup::load(options, &dir, false)?.metad;
-    metad
-        .homes()
-        .await
-        .map_err(MountError::metad("look up the main home"))?;
-    Ok(metad.reads_copy())
+    let setup = LocalSetup::load(options, &dir, false)?;
+    Ok(setup.is_cut_off().await? || setup.metad.reads_copy())
 }
 
 /// Begins the session of a retained state. It is a follower of a volume that never changes.
@@ -237,6 +243,20 @@ impl<'a> LocalSetup<'a> {
         })
     }
 
+    /// Whether a voter answers that has no majority. Fails if no node answers.
+    async fn is_cut_off(&self) -> Result<bool, MountError> {
+        tokio::select! {
+            homes = self.metad.homes() => match homes {
+                Err(error) if error.kind() == ErrorKind::NoQuorum => {
+                    Err(MountError::metad("look up the volume")(error))
+                }
+                // The next request reports a refusal.
+                _ => Ok(false),
+            },
+            () = self.metad.until_node_is_cut_off() => Ok(true),
+        }
+    }
+
     /// Returns why the cluster cannot be used now, or `None` if it answers. A refusal is an answer too.
     async fn why_offline(&self) -> Option<String> {
         if let Err(expired) = certificate::check(self.context.identity()) {
@@ -285,6 +305,7 @@ impl<'a> LocalSetup<'a> {
         let parts = self.parts(volume, kit.key, file)?;
         let plan = SessionPlan {
             start: Start::Offline(cause),
+            home: self.options.home.clone(),
             ..SessionPlan::new(parts, self.options.tail)
         };
         plan.begin().await

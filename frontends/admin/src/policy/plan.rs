@@ -121,7 +121,7 @@ pub async fn policy_plan(
         lines.extend(after.uploads().map(|(from, factor)| {
             format!("a push from {from} will upload about {factor:.1} bytes per byte")
         }));
-        lines.push(local_reads(new, &after, status.quorum.voters));
+        lines.push(local_reads(new, &after));
     } else {
         lines.push(
             "all disks are at one location, so neither this change nor \
@@ -224,7 +224,7 @@ fn crossing_bytes(
 }
 
 /// Says which locations will have enough shards to read by themselves.
-fn local_reads(policy: &Policy, shares: &DiskShares, voters: u32) -> String {
+fn local_reads(policy: &Policy, shares: &DiskShares) -> String {
     let data = policy.geometry.data() as f64;
     let all = shares.of_locations();
     let enough = all.iter().filter(|(_, share)| **share > data - 0.01);
@@ -237,8 +237,5 @@ fn local_reads(policy: &Policy, shares: &DiskShares, voters: u32) -> String {
         }
         _ => format!("{} will have most or all data", enough.join(" and ")),
     };
-    match voters {
-        1 => format!("{who}, and can read that without the internet"),
-        _ => format!("{who}, but needs the internet to reach most metadata nodes"),
-    }
+    format!("{who}, and can read that without the internet")
 }

@@ -180,6 +180,14 @@ fn describe<K: Kv>(
         Mutation::SetPolicy { volume, policy } => {
             of_volume(Setting, volume, format!("set the policy to {policy}"))
         }
+        Mutation::SetOffsiteWithin { volume, within_ms } => {
+            let time = qsfs_proto::units::seconds(within_ms / 1_000);
+            of_volume(
+                Setting,
+                volume,
+                format!("let new data be only at home for {time}"),
+            )
+        }
         Mutation::SetFsync { volume, mode } => {
             of_volume(Setting, volume, format!("set fsync to {mode}"))
         }

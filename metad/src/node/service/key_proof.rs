@@ -67,6 +67,7 @@ fn lease_use<'a>(
         | Mutation::PurgeVolume { .. }
         | Mutation::RenameVolume { .. }
         | Mutation::SetPolicy { .. }
+        | Mutation::SetOffsiteWithin { .. }
         | Mutation::SetFsync { .. }
         | Mutation::SetKitRecovery { .. }
         | Mutation::SetRetention { .. }

@@ -168,6 +168,7 @@ fn describe(mutation: &Mutation) -> (&'static str, Ids<'_>) {
         Mutation::RenameVolume { volume, .. } => ("rename_volume", of_volume(volume)),
         Mutation::SetPolicy { volume, .. } => ("set_policy", of_volume(volume)),
         Mutation::SetTailLog { volume, log } => ("set_tail_log", of_writer(volume, &log.epoch)),
+        Mutation::SetOffsiteWithin { volume, .. } => ("set_offsite_within", of_volume(volume)),
         Mutation::SetFsync { volume, .. } => ("set_fsync", of_volume(volume)),
         Mutation::SetHandover { volume, .. } => ("set_handover", of_volume(volume)),
         Mutation::ReportMirror { volume, .. } => ("report_mirror", of_volume(volume)),

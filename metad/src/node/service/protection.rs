@@ -112,6 +112,7 @@ fn danger<K: Kv>(state: &State<K>, mutation: &Mutation) -> Result<Option<&'stati
         | Mutation::ReportRewrite { .. }
         | Mutation::RotateKey { .. }
         | Mutation::SetTailLog { .. }
+        | Mutation::SetOffsiteWithin { .. }
         | Mutation::SetFsync { .. }
         | Mutation::SetHandover { .. }
         | Mutation::SetLabelSecret { .. }

@@ -51,6 +51,10 @@ pub struct VolumeHealth {
     /// Records with fewer than `k` readable shards.
     pub unreadable: u64,
     damaged: u64,
+    /// Records whose shards must move to meet the policy.
+    pub(super) misplaced: u64,
+    /// The misplaced records that need nothing else, and survive the loss of a disk.
+    only_misplaced: u64,
     /// Records with the geometry of a former policy.
     pub to_reencode: u64,
     /// Number of records by how many lost locations they survive. The next two count nodes and backends.
@@ -64,6 +68,12 @@ impl VolumeHealth {
     #[doc(hidden)]
     pub const fn damaged(&self) -> u64 {
         self.damaged
+    }
+
+    /// Whether the records below the policy are intact and redundant, and only wait to be moved.
+    #[doc(hidden)]
+    pub const fn only_awaits_moves(&self) -> bool {
+        self.only_misplaced == self.below_policy
     }
 
     /// The losses that every record of the volume survives. `None` if it has no records.
@@ -83,6 +93,11 @@ impl VolumeHealth {
             _ => {}
         };
         step(&mut self.below_policy, one.below_policy);
+        step(&mut self.misplaced, one.misplaced);
+        step(
+            &mut self.only_misplaced,
+            one.misplaced && one.to_rebuild == 0 && one.budget.backends > 0,
+        );
         step(&mut self.unreadable, one.unreadable);
         step(&mut self.damaged, one.unreadable && one.bad > 0);
         step(&mut self.to_reencode, one.to_reencode);
@@ -697,6 +712,17 @@ impl Index {
     pub fn blocked(&self) -> Option<(&BlockReason, usize)> {
         let (known, count) = self.first_blocked()?;
         Some((&known.reason, count))
+    }
+
+    /// Whether intact shards of a volume have to move, and find no place.
+    pub(super) fn has_blocked_moves(&self, volume: VolumeId) -> bool {
+        let mut names = self
+            .reasons
+            .range((volume, DatafileId(0))..=(volume, DatafileId(u64::MAX)));
+        names.any(|(name, _)| {
+            self.assessment(*name)
+                .is_some_and(|one| one.misplaced && !one.unreadable)
+        })
     }
 
     pub(crate) fn first_blocked(&self) -> Option<(&KnownReason, usize)> {

@@ -25,6 +25,8 @@ const ENTRIES_PER_SECOND: u64 = 2_000;
 #[derive(Debug, Clone, Default)]
 pub(super) struct FoundStates {
     summary: SafeState,
+    /// The time of the first push after the safe state, or of the oldest known push if no state is safe.
+    pub(super) newer_since_ms: Option<u64>,
     /// The released datafiles that belong to a state that was found.
     pub(super) needed: RecordSet,
     pub(super) valid_until_ms: u64,
@@ -176,6 +178,11 @@ fn search<K: Kv>(
     for (read, position) in (0..).zip(state.push_positions(id)?.rev()) {
         found.valid_until_ms = now_ms + read / ENTRIES_PER_SECOND * 1_000;
         let entry = state.push_entry(id, position)?;
+        let is_searching = found.summary.time_ms.is_none();
+        // A long copy pushes its data many minutes before its journal.
+        if is_searching && entry.bytes_after_head > 0 {
+            found.newer_since_ms = Some(entry.since_ms);
+        }
         if entry.head.datafile == DatafileId(0) {
             break;
         }
@@ -202,11 +209,11 @@ fn search<K: Kv>(
                 NamedLoss::Node(_) | NamedLoss::Disk(_) => {}
             }
         }
-        if found.summary.time_ms.is_none()
-            && open.iter().all(|(loss, ..)| **loss == NamedLoss::Present)
-        {
+        if is_searching && open.iter().all(|(loss, ..)| **loss == NamedLoss::Present) {
             found.summary.time_ms = Some(entry.head_ms);
             found.summary.newer_bytes = newer_bytes + entry.bytes_after_head;
+        } else if is_searching {
+            found.newer_since_ms = Some(entry.since_ms);
         }
         if open.is_empty() {
             found.released_since =

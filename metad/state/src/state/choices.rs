@@ -239,6 +239,10 @@ impl<K: Kv> State<K> {
                 "storage-limit",
                 size_argument(self.storage_limit_bytes(id)?),
             ),
+            (
+                "offsite-within",
+                duration_argument(self.offsite_within_ms(id)?),
+            ),
             ("fsync", self.tail(id)?.fsync.to_string()),
             (
                 "kit-recovers-cluster",

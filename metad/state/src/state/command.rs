@@ -160,7 +160,9 @@ impl Command {
             Self::Mutation(Mutation::ControlRepairs(RepairChange::SetAbsence { .. })) => 9,
             Self::SetTimeBack(_) => 10,
             Self::Mutation(Mutation::AcceptLoss { .. } | Mutation::ReportUnrecorded { .. }) => 15,
-            Self::Mutation(Mutation::RecoverVolume { .. }) => 15,
+            Self::Mutation(Mutation::RecoverVolume { .. } | Mutation::SetOffsiteWithin { .. }) => {
+                15
+            }
             Self::UndoTimeJump(_) | Self::ExpireAuditEvents(_) => 15,
             Self::NoteUnknownStripes(..) | Self::Mutation(Mutation::SettleFork { .. }) => 15,
             Self::Mutation(Mutation::ClaimBackend(_)) => 12,

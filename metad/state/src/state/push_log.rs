@@ -41,6 +41,8 @@ pub(crate) struct PushEntry {
     pub(crate) released: Vec<DatafileId>,
     /// The bytes that were added since the head, which has no files in them.
     pub(crate) bytes_after_head: u64,
+    /// When the first of these bytes were added. If there are none, this is the time of the change.
+    pub(crate) since_ms: u64,
     pub(crate) key_id: KeyId,
     /// The first segments of the tail before the change, each with the members on which it no longer grows.
     pub(crate) tail: Vec<TailSegment>,
@@ -57,6 +59,7 @@ impl PushEntry {
             added: Vec::new(),
             released: Vec::new(),
             bytes_after_head: 0,
+            since_ms: head_ms,
             key_id: volume.key_id,
             tail: Vec::new(),
             is_partial: false,
@@ -153,6 +156,9 @@ pub(super) fn append<K: Kv>(
             return Ok(());
         }
         entry.head_ms = last.head_ms;
+        if last.bytes_after_head > 0 {
+            entry.since_ms = last.since_ms;
+        }
         entry.bytes_after_head =
             last.bytes_after_head + entry.added.iter().map(|(_, bytes)| bytes).sum::<u64>();
     }
@@ -217,10 +223,11 @@ pub(super) fn correct<K: Kv>(
 ) -> Result<(), KvError> {
     for position in state.push_positions(id)?.rev() {
         let mut entry = state.push_entry(id, position)?;
-        if entry.head_ms <= correction.to_ms {
+        if entry.head_ms.max(entry.since_ms) <= correction.to_ms {
             break;
         }
         entry.head_ms = correction.shifted(entry.head_ms);
+        entry.since_ms = correction.shifted(entry.since_ms);
         state.put_row(entry_key(id, position), &entry);
     }
     Ok(())

@@ -242,6 +242,7 @@ pub(super) fn reap<K: Kv>(
         state.delete(super::tails::key(id));
         state.delete(super::stranded::key(id));
         state.delete(super::mirrors::key(id));
+        state.delete(super::offsite::key(id));
         state.delete(super::unrecorded::key(id));
         state.delete(super::recovering::key(id));
         state.delete(super::lease_holders::key(id));

@@ -493,6 +493,14 @@ pub enum Mutation {
         /// The client that stores the datafiles.
         client: ClientId,
     },
+    /// Admin: choose for how long new data may be only at the home of the writer.
+    #[doc(hidden)]
+    SetOffsiteWithin {
+        /// The volume whose setting changes.
+        volume: VolumeId,
+        /// The allowed time.
+        within_ms: u64,
+    },
 }
 
 /// Result of a [`Mutation`] that was applied.

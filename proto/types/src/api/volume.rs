@@ -104,6 +104,10 @@ pub struct ClientReport {
     /// Whether the volume has hardly any space left. The field is not stored in the Raft log.
     #[serde(skip)]
     pub is_nearly_full: bool,
+    /// Why writes are delayed, with `VOLUME` for the name of the volume; empty if they are not. The field is not stored
+    /// in the Raft log.
+    #[serde(skip)]
+    pub slowdown: String,
 }
 
 impl ClientReport {

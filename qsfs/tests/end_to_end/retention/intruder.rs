@@ -170,6 +170,7 @@ impl Target {
             };
             Mutation::SetTailLog { .. } => Hits,
                 Mutation::SetTailLog { volume, log: TailLog { epoch, version: u64::MAX, ..TailLog::default() } };
+            Mutation::SetOffsiteWithin { .. } => Hits, Mutation::SetOffsiteWithin { volume, within_ms: 3_600_000 };
             Mutation::SetFsync { .. } => Hits, Mutation::SetFsync { volume, mode: Default::default() };
             Mutation::SetHandover { .. } => Hits,
                 Mutation::SetHandover { volume, handover: Some(Handover { epoch, to: client }) };
@@ -244,6 +245,7 @@ impl Target {
             Query::ReleasedRecord { .. } => Hits, Query::ReleasedRecord { volume, datafile };
             Query::Forks(_) => Hits, Query::Forks(volume);
             Query::StoredStripes { .. } => Hits, Query::StoredStripes { volume, datafiles: vec![datafile] };
+            Query::Offsite { .. } => Hits, Query::Offsite { volume };
             Query::LostRecords { .. } => Hits, Query::LostRecords { volume, first: after };
             Query::OfferShard { .. } => Harmless,
                 Query::OfferShard { volume, datafile, shard: 0, backend: self.backend.id };

@@ -40,22 +40,26 @@ pub(in crate::session) struct Prospects {
     pub(in crate::session) may_ask_for_lease: bool,
     /// Whether the front end caches as the only writer may.
     pub(in crate::session) is_exclusive: bool,
-    /// Whether only a copy has answered for longer than a restart of metad takes.
+    /// Whether only a copy or a cut-off node has answered for longer than a restart of metad takes.
     pub(in crate::session) is_leader_gone: bool,
 }
 
 impl Prospects {
     pub(in crate::session) fn dead_end(self) -> Option<DeadEnd> {
-        use HomeMountKind::{AwaitsLeader, Shared};
+        use HomeMountKind::{AwaitsLeader, Fixed, Shared};
         use ShownHistory::{Ahead, Lost, RolledBack, Uncompared, WentBack};
         if self.history == WentBack {
             return Some(DeadEnd::WentBack);
+        }
+        if self.role == Role::Outdated {
+            return Some(DeadEnd::HistoryLost);
         }
         let must_read = self.main == MainHome::Elsewhere;
         let needs_other_role = match (self.kind?, self.history) {
             (Shared, _) if self.is_leader_gone => true,
             _ if self.main == MainHome::Unknown => false,
             (AwaitsLeader, _) => true,
+            (kind, _) if self.role.is_offline() => kind == Fixed,
             (_, Lost) | (Shared, Uncompared) => return Some(DeadEnd::HistoryLost),
             (Shared, _) => false,
             (_, Ahead) if !self.may_ask_for_lease => return Some(DeadEnd::HistoryLost),

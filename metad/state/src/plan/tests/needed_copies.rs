@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::plan::needed_copies::volume_that_needs;
+use crate::plan::offsite::offsite_status;
 use crate::plan::safe_state::{safe_state, safe_state_updates};
 use qsfs_types::api::{Head, SegmentId, TailLog, TailSegment};
 use qsfs_types::internal::{SafeState, StorageClaim, StorageKind};
@@ -113,6 +114,35 @@ fn a_home_keeps_released_datafiles_until_it_has_their_successors() {
     world.skip(0);
     assert_eq!(world.kept_on(3), [0; 0]);
     assert_eq!(world.safe_state(), None);
+}
+
+/// The age began with the journal, which a long copy pushes a quarter of an hour after its first data.
+#[test]
+fn what_is_only_at_home_is_as_old_as_its_first_datafile() {
+    for has_safe_state in [false, true] {
+        let mut world = World::new();
+        world.skip(0);
+        if has_safe_state {
+            world.checkpoint(1, &AT_BOTH, []);
+        }
+        world.skip(HOUR_MS);
+        world.pause_repairs(true);
+        let first_ms = world.cluster.now_ms;
+        for datafile in 2..6 {
+            match datafile {
+                4 => world.checkpoint(datafile, &ONLY_AT_LOC1, []),
+                _ => world.commit(datafile, &ONLY_AT_LOC1),
+            }
+            world.skip(HOUR_MS);
+            let (state, now_ms) = (State::new(&world.cluster.kv), world.cluster.now_ms);
+            let waiting = offsite_status(&state, &mut world.index, VOLUME, 0, now_ms).unwrap();
+            assert_eq!(
+                waiting.age_ms,
+                now_ms - first_ms,
+                "{has_safe_state} {datafile}"
+            );
+        }
+    }
 }
 
 /// A drained disk counted as empty, and its retirement deleted the safe state.

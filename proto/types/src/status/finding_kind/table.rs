@@ -534,4 +534,12 @@ findings! {
         advice: "Let `qsfs recover mirror` end, or repeat that command if it was interrupted. Meanwhile, \
             `qsfs mount --from` reads the files from the mirror.",
     }
+    OffsiteLate {
+        name: "OFFSITE_LATE",
+        section: Data,
+        meaning: "Data has been only at one home for longer than `--offsite-within` allows. The loss of that home \
+            would cost it, and all later changes.",
+        advice: "Keep the originals, and write little until this ends. Check that the other home runs and has room. \
+            `qsfs heal status` shows the rate, and any pause or limit.",
+    }
 }
