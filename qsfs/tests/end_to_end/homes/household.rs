@@ -33,6 +33,8 @@ pub(super) enum HomeLayout {
     Two,
     /// The second home only stores shards.
     TwoWithOneKit,
+    /// Like `Two`, with a rented server that only votes.
+    TwoWithVoter,
     /// Like `Two`, with a third home that only stores shards.
     Three,
     /// Like `Three`, with such sizes that a disk takes several shards of a stripe.
@@ -48,6 +50,12 @@ pub(super) struct Household {
 
 /// Copies of the disks of all homes, as they were at one moment.
 pub(super) struct FrozenDisks(TempDir);
+
+impl FrozenDisks {
+    pub(super) fn lose(&self, home: LabHost, disk: &str) {
+        fs::remove_dir_all(self.0.path().join(home.name()).join(disk)).unwrap();
+    }
+}
 
 fn position(home: LabHost) -> usize {
     LabHost::SITES
@@ -67,6 +75,7 @@ impl Household {
         let network = LabNetwork::new(&"metro".parse().unwrap(), AddressPlan::Ipv4);
         let (count, policy) = match layout {
             HomeLayout::Two | HomeLayout::TwoWithOneKit => (2, "2+2"),
+            HomeLayout::TwoWithVoter => (3, "2+2"),
             HomeLayout::Three => (3, "4+2"),
             HomeLayout::Uneven => (3, "3+2"),
         };
@@ -83,6 +92,9 @@ impl Household {
                     format!("join {token} --location {name} --disk @/a=768MiB --disk @/b=256MiB")
                 }
                 Par if layout != HomeLayout::TwoWithOneKit => join(&token, name),
+                _ if layout == HomeLayout::TwoWithVoter => {
+                    format!("join {token} --location {name} --voter")
+                }
                 _ => format!("join {token} --location {name} --disk @/a=1GiB --disk @/b=1GiB"),
             };
             let mut machine = site.machine(name);
@@ -141,12 +153,36 @@ impl Household {
         self.network.on(home, || machine.power_on());
     }
 
+    /// Restarts a machine after a power cut, and leaves its line as it is.
+    pub(super) fn reboot(&mut self, home: LabHost) {
+        let machine = &mut self.machines[position(home)];
+        machine.power_off();
+        self.network.on(home, || machine.power_on());
+    }
+
+    /// Gives the main home an uplink of so many Mbit/s.
+    pub(super) fn set_uplink(&self, up_mbit: f64) {
+        self.network.change_link(Ams, |link| {
+            link.up_mbit = up_mbit;
+            link.buffer = Duration::from_millis(200);
+        });
+    }
+
+    /// Empties the cache of the main home's mount, and drops the kernel's pages of its files.
+    pub(super) fn empty_cache(&self) {
+        self.run(Ams, "cache evict @-mount --all").ok();
+        for entry in fs::read_dir(self.mount()).unwrap() {
+            let file = File::open(entry.unwrap().path()).unwrap();
+            rustix::fs::fadvise(file, 0, None, rustix::fs::Advice::DontNeed).unwrap();
+        }
+    }
+
     pub(super) fn restore_line(&self, home: LabHost) {
         self.network.change_link(home, |_| {});
     }
 
     /// The status at the main home. It is an error while no leader tells about the volume.
-    fn status(&self) -> Result<(Status, Value), String> {
+    pub(super) fn status(&self) -> Result<(Status, Value), String> {
         let output = self.run(Ams, "status --json");
         let status: Status = serde_json::from_str(&output.stdout).map_err(|_| &output.stderr)?;
         holds(!status.volumes.is_empty(), &output.stdout)?;

@@ -184,6 +184,21 @@ impl HomesSoak {
         self.household.restore_line(home);
     }
 
+    /// Lets a large copy finish at home, and goes on with the photos while it is sent.
+    fn large_copy(&mut self) {
+        let mut film = vec![0; self.rng.random_range(10 << 20..14 << 20)];
+        self.rng.fill(&mut film[..]);
+        println!("a film of {} bytes is copied in", film.len());
+        self.household.set_uplink(self.rng.random_range(2.0..6.0));
+        fs::write(self.household.mount().join("film"), film).unwrap();
+        self.write(1);
+        assert!(
+            !self.household.safe_state().is_null(),
+            "the push has waited for the link"
+        );
+        self.live(6);
+    }
+
     /// Both homes write behind a cut link. They meet again, and the main home gets its photos and the lead back.
     fn split_and_meet(&mut self) {
         self.household.split();
@@ -234,6 +249,10 @@ impl HomesSoak {
         self.household.power_on(Par, 0.5);
         self.household.wait_for_backends(Par, &["up"]);
         sleep(BEYOND_TIMERS.mul_f64(self.rng.random()));
+        self.take_over();
+    }
+
+    fn take_over(&mut self) {
         self.check();
         self.household.power_off(Ams);
         let taken = self.household.run(Par, "takeover --data @/data --apply");
@@ -265,13 +284,12 @@ fn setting(name: &str, default: u64) -> u64 {
     std::env::var(name).map_or(default, |text| text.parse().expect(name))
 }
 
-fn soak(layout: HomeLayout) {
+/// Returns a household with its first photos, and the time at which its story should end.
+fn begin(layout: HomeLayout) -> Option<(HomesSoak, Instant)> {
     let seed = setting("QSFS_HOMES_SEED", 1);
     let end = Instant::now() + Duration::from_secs(setting("QSFS_HOMES_SECONDS", 90));
     println!("QSFS_HOMES_SEED={seed}");
-    let Some(household) = Household::start(layout) else {
-        return;
-    };
+    let household = Household::start(layout)?;
     household
         .run(Ams, "volume set photos --datafile-size 1MiB")
         .ok();
@@ -294,7 +312,14 @@ fn soak(layout: HomeLayout) {
     soak.write(PHOTOS_MAX);
     wait_for("a safe volume", || soak.household.healed());
     soak.check();
+    Some((soak, end))
+}
 
+fn soak(layout: HomeLayout) {
+    let Some((mut soak, end)) = begin(layout) else {
+        return;
+    };
+    let homes = soak.household.homes();
     let first = *homes[1..].choose(&mut soak.rng).unwrap();
     soak.outage(first);
     while Instant::now() < end {
@@ -341,4 +366,26 @@ fn the_disks_of_three_homes_never_give_an_older_state() {
 #[test]
 fn the_disks_of_uneven_homes_never_give_an_older_state() {
     soak(HomeLayout::Uneven);
+}
+
+#[test]
+fn copies_that_finish_at_home_never_cost_an_older_state() {
+    let Some((mut soak, end)) = begin(HomeLayout::Two) else {
+        return;
+    };
+    soak.household
+        .run(Ams, "volume set photos --offsite-within 3d")
+        .ok();
+    for home in [Par, Ams].into_iter().cycle() {
+        soak.large_copy();
+        soak.outage(home);
+        soak.household.restore_line(Ams);
+        wait_for("a safe volume", || soak.household.healed());
+        soak.heal();
+        if Instant::now() > end {
+            break;
+        }
+    }
+    soak.large_copy();
+    soak.take_over();
 }

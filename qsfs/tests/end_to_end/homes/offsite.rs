@@ -1,0 +1,155 @@
+//! Large copies that finish at home, and are sent later.
+
+use super::album::Album;
+use super::household::{HomeLayout, Household};
+use qsfs_jepsen_tests::lab::LabHost::{Ams, Par};
+use qsfs_jepsen_tests::wait::holds;
+use qsfs_jepsen_tests::wait_for;
+use qsfs_proto::status::FindingKind;
+use std::fs::File;
+use std::thread;
+
+const PHOTO_BYTES: u64 = 4 << 20;
+const ALBUM: Album = Album {
+    photo_bytes: 4 << 20,
+};
+
+/// Two homes with the slowest supported uplink, and a backlog limit that is scaled down.
+fn slow_household() -> Option<Household> {
+    let household = Household::start(HomeLayout::Two)?;
+    household.run(Ams, "sync @-mount").ok();
+    household.run(Ams, "limit @-mount --max-at-risk 64M").ok();
+    household.set_uplink(2.0);
+    Some(household)
+}
+
+fn copy_in(household: &Household, photos: u64) {
+    (0..photos).for_each(|number| ALBUM.add(&household.mount(), number));
+    household.push();
+}
+
+#[test]
+fn a_large_copy_finishes_on_two_disks_at_home_and_is_sent_once() {
+    let Some(household) = slow_household() else {
+        return;
+    };
+    let photos = 40;
+    household
+        .run(Ams, "volume set photos --offsite-within 3d")
+        .ok();
+    let all = household.network.count_bytes(|| {
+        let sent = household
+            .network
+            .count_bytes(|| copy_in(&household, photos))
+            .sent_by(Ams);
+        assert!(sent < photos * PHOTO_BYTES / 4, "{sent}");
+        wait_for("the size and the age, without a warning", || {
+            let (status, json) = household.status()?;
+            let waiting = status.volumes[0].offsite.unwrap();
+            let is_warned = status
+                .findings
+                .iter()
+                .any(|finding| finding.is(FindingKind::PolicyBelow));
+            holds(
+                waiting.waiting_bytes > photos * PHOTO_BYTES / 2
+                    && waiting.age_ms > 0
+                    && !is_warned,
+                json,
+            )
+        });
+        assert!(
+            household
+                .run(Ams, "status")
+                .stdout
+                .contains("only at home: 1")
+        );
+        let early = household.run(Ams, "sync @-mount --timeout 3");
+        assert!(
+            early.stderr.contains("only at home so far"),
+            "{}",
+            early.stderr
+        );
+
+        let disks = household.freeze();
+        disks.lose(Ams, "a");
+        // No home is left out here.
+        let (found, printed) = household.extract(
+            &disks,
+            qsfs_jepsen_tests::lab::LabHost::SITES[2],
+            &ALBUM,
+            "",
+        );
+        assert_eq!(found.complete.len() as u64, photos, "{printed}");
+
+        household.restore_line(Ams);
+        household.run(Ams, "sync @-mount").ok();
+    });
+    assert!(
+        all.between(&[Ams], &[Par]) < photos * PHOTO_BYTES * 115 / 100,
+        "{}",
+        all.sent_by(Ams)
+    );
+    let (found, printed) = household.extract(&household.freeze(), Ams, &ALBUM, "");
+    assert_eq!(found.complete.len() as u64, photos, "{printed}");
+}
+
+#[test]
+fn by_default_the_copy_waits_and_the_status_names_the_setting() {
+    let Some(household) = slow_household() else {
+        return;
+    };
+    let mount = household.mount();
+    let copying = thread::spawn(move || (0..24).for_each(|number| ALBUM.add(&mount, number)));
+    wait_for("the advice", || {
+        let (status, json) = household.status()?;
+        assert_eq!(status.volumes[0].below_policy, 0);
+        holds(
+            status.volumes[0]
+                .slowdown
+                .contains("`qsfs volume set photos --offsite-within 3d`"),
+            json,
+        )
+    });
+    assert!(
+        household
+            .run(Ams, "volume set photos --offsite-within 3m")
+            .stderr
+            .contains("from 20m")
+    );
+    let sent = household.network.count_bytes(|| {
+        household
+            .run(Ams, "volume set photos --offsite-within 3d")
+            .ok();
+        copying.join().unwrap();
+    });
+    assert!(sent.sent_by(Ams) < 6 * PHOTO_BYTES, "{}", sent.sent_by(Ams));
+}
+
+#[test]
+fn a_remote_fsync_waits_for_what_is_only_at_home() {
+    let Some(household) = slow_household() else {
+        return;
+    };
+    household
+        .run(Ams, "volume set photos --offsite-within 3d")
+        .ok();
+    copy_in(&household, 12);
+    household.run(Ams, "volume set photos --fsync remote").ok();
+    wait_for("the new mode", || {
+        let (status, json) = household.status()?;
+        holds(
+            status.volumes[0]
+                .tail
+                .as_ref()
+                .is_some_and(|tail| tail.fsync == "remote"),
+            json,
+        )
+    });
+    household.set_uplink(20.0);
+    File::create(household.mount().join("note"))
+        .unwrap()
+        .sync_all()
+        .unwrap();
+    let (found, printed) = household.extract(&household.freeze(), Ams, &ALBUM, "");
+    assert_eq!(found.complete.len(), 12, "{printed}");
+}
