@@ -58,7 +58,16 @@ pub(crate) async fn run(arguments: &UmountArguments) -> anyhow::Result<()> {
     check_not_in_use(&found.root)?;
     let device = Device::of(&found.root)?;
     let client = Client::new(found.socket.clone());
-    match tokio::time::timeout_at(deadline.at, client.call(requests::Report)).await {
+    let report = tokio::time::timeout_at(deadline.at, client.call(requests::Report)).await;
+    if let Ok(Ok(report)) = &report
+        && report.below_policy > 0
+    {
+        crate::output::notice(
+            "some data is stored below its policy, and may be only at this home. Unmounting does not wait for the \
+             other locations; `qsfs status` shows when they have it",
+        );
+    }
+    match report {
         // The kernel has nothing of a shared mount that no process uses, and a blocked one would not answer.
         Ok(Ok(report)) if report.shared.is_some() => {}
         // A shared mount takes no commands while it recovers. Its process then ends as after umount(8).

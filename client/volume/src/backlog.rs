@@ -197,10 +197,7 @@ impl Backlog {
 
     /// Whether programs are in the middle of a large copy.
     pub(crate) fn is_copying(&self) -> bool {
-        self.throttle
-            .lock()
-            .recent
-            .is_copying(self.started.elapsed())
+        self.throttle.lock().is_copying(self.started.elapsed())
     }
 
     /// Whether the backlog allows the push to wait a moment for a program that writes.

@@ -601,6 +601,7 @@ impl MetadService for Service {
             let within_ms = self.read(|state| state.offsite_within_ms(volume))?;
             Ok(OffsiteStatus {
                 within_ms,
+                is_by_choice: self.read(|state| state.offsite_extended_until_ms(volume))? > 0,
                 is_counting: true,
                 ..OffsiteStatus::default()
             })

@@ -509,7 +509,7 @@ fn mutate<K: Kv>(
         Mutation::SetPolicy { volume, policy } => volumes::set_policy(state, *volume, *policy),
         Mutation::SetTailLog { volume, log } => tails::set_log(state, *volume, log),
         Mutation::SetOffsiteWithin { volume, within_ms } => {
-            offsite::set(state, *volume, *within_ms)
+            offsite::set(state, *volume, *within_ms, now_ms)
         }
         Mutation::SetFsync { volume, mode } => {
             tails::change(state, *volume, |tail| tail.fsync = *mode)

@@ -611,6 +611,7 @@ arb_struct!(OffsiteStatus {
     all_waiting_bytes,
     bytes_per_s,
     is_held_up,
+    is_by_choice,
     is_counting
 });
 arb_struct!(VolumeCapacity {

@@ -519,6 +519,7 @@ wire_struct!(OffsiteStatus {
     all_waiting_bytes,
     bytes_per_s,
     is_held_up,
+    is_by_choice,
     is_counting
 });
 wire_struct!(VolumeCapacity {

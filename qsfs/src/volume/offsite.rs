@@ -3,7 +3,7 @@
 use crate::output::notice;
 use crate::units;
 use qsfs_admin::{ClusterConnection, policy};
-use qsfs_proto::api::{FsyncMode, Mutation};
+use qsfs_proto::api::{FsyncMode, Mutation, is_shared_holder};
 use qsfs_proto::clock::millis;
 use qsfs_proto::internal::OFFSITE_WITHIN_MS;
 use qsfs_zstor::id::VolumeId;
@@ -50,7 +50,17 @@ async fn obstacle(
     volume: VolumeId,
 ) -> anyhow::Result<Option<String>> {
     let client = connection.client();
-    if client.volume_by_id(volume).await?.policy.survive_locations == 0 {
+    let found = client.volume_by_id(volume).await?;
+    if found
+        .lease
+        .is_some_and(|lease| is_shared_holder(lease.client))
+    {
+        return Ok(Some(
+            "the volume has shared mounts or gateways, whose changes wait for two locations"
+                .to_owned(),
+        ));
+    }
+    if found.policy.survive_locations == 0 {
         return Ok(Some(
             "the policy does not survive the loss of a location".to_owned(),
         ));

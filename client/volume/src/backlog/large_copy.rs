@@ -40,6 +40,10 @@ impl RecentWrites {
         self.bytes_within(now, WINDOW) >= LARGE_COPY_BYTES
     }
 
+    pub(super) fn has_writes(&self, now: Duration) -> bool {
+        self.bytes_within(now, WINDOW) > 0
+    }
+
     pub(super) fn is_copying(&self, now: Duration) -> bool {
         self.had_large_copy(now) && self.bytes_within(now, PAUSE) >= RUNNING_BYTES_MIN
     }

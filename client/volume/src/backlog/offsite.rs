@@ -68,7 +68,6 @@ pub struct OffsiteBudget {
     /// Bytes that were committed only at home, and that `status` may not include.
     pub(crate) uncounted_bytes: u64,
     pub(crate) is_fsync_remote: bool,
-    was_allowed: bool,
     /// The bytes that were sent, in so many ms. Both fade.
     sent: (u64, u64),
 }
@@ -81,7 +80,6 @@ impl Default for OffsiteBudget {
             updated_at: None,
             uncounted_bytes: 0,
             is_fsync_remote: false,
-            was_allowed: false,
             sent: (0, 0),
         }
     }
@@ -113,14 +111,13 @@ impl OffsiteBudget {
             }
             _ => {}
         }
-        self.was_allowed = status.is_extended() || self.is_behind_by_choice();
         self.status = status;
         self.room_bytes = room_bytes;
     }
 
     /// Whether committed data is only at home, and the owner allows that or has allowed it since it began to wait.
     pub(crate) const fn is_behind_by_choice(&self) -> bool {
-        self.uncounted_bytes > 0 || (self.was_allowed && self.status.waiting_bytes > 0)
+        self.uncounted_bytes > 0 || self.status.is_by_choice
     }
 
     pub(super) fn bytes_per_s(&self) -> u64 {

@@ -127,6 +127,12 @@ impl WriteThrottle {
             .then(|| self.offsite.position(unpushed_bytes))?
     }
 
+    /// Whether programs are in the middle of a large copy. One that waits at home stays large when it is slowed down.
+    pub(super) fn is_copying(&self, now: Duration) -> bool {
+        self.recent.is_copying(now)
+            || (self.offsite_position().is_some() && self.recent.has_writes(now))
+    }
+
     fn is_slowing(&self) -> bool {
         self.position().is_some() || self.offsite_position().is_some()
     }

@@ -101,6 +101,14 @@ impl Fetcher {
         }
     }
 
+    /// Notes that the copy at the second home answers instead of a leader. It cannot know which backends work now.
+    pub(crate) fn note_only_copy_answers(&self) {
+        if self.reach() != Reach::CutOffNode {
+            self.reachability.silent.lock().clear();
+            self.reachability.reach.send_replace(Reach::CutOffNode);
+        }
+    }
+
     /// Notes that metad is away.
     pub(crate) fn note_metad_is_away(&self) {
         if self.reach() == Reach::Cluster {
@@ -185,7 +193,13 @@ impl Fetcher {
         );
         let (usable, needed) = (record.shards.len() - failed.len(), record.geometry.data());
         // If no backend answers, the agent of this home may just be starting.
-        if usable >= needed || usable == 0 {
+        if usable >= needed
+            || self
+                .backends
+                .hosted()
+                .into_iter()
+                .all(|id| self.is_cut_off_from(id))
+        {
             return Ok(());
         }
         let reason = "the other backends do not answer".to_owned();

@@ -101,6 +101,8 @@ impl TransferContext {
         backlog.with_offsite(|budget, now| {
             if status.is_counting {
                 budget.status.within_ms = status.within_ms;
+                // An earlier mount may have left data at home.
+                budget.status.is_by_choice |= status.is_by_choice && budget.updated_at.is_none();
             } else if budget.updated_at == before.updated_at {
                 budget.update(now, status, room_bytes);
                 budget.uncounted_bytes -= before.uncounted_bytes;

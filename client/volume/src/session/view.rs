@@ -287,7 +287,10 @@ impl Session {
                         }
                     };
                 failed_polls = FailedPolls::default();
-                fetcher.note_metad_answers();
+                match cluster.reads_copy() {
+                    true => fetcher.note_only_copy_answers(),
+                    false => fetcher.note_metad_answers(),
+                }
                 let volume = &view.volume;
                 if volume.epoch == context.epoch.get() && has_foreign_head(&mount, volume) {
                     context.store.stop_as_twin(volume.epoch);

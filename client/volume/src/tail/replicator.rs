@@ -202,9 +202,10 @@ impl Replicator {
         self.tidy().await;
         self.shorten();
         let remote = self.is_remote();
-        if remote && !std::mem::replace(&mut self.knows_offsite, true) {
-            // An earlier mount may have left data at home.
-            self.context.refresh_offsite(Duration::ZERO).await;
+        if remote && !self.knows_offsite {
+            // An earlier mount may have left data at home. A leader that still counts says whether that is possible.
+            self.knows_offsite = self.context.refresh_offsite(Duration::ZERO).await
+                || self.context.store.backlog().offsite().status.within_ms > 0;
         }
         let on = remote || !(self.options.off || self.context.backends.hosted().is_empty());
         let begun_ms = now_ms();
@@ -332,7 +333,8 @@ impl Replicator {
     fn end_round(&mut self, sequence: u64, begun_ms: u64, durable: bool) {
         self.round = None;
         // After the loss of this home, the tail would be of no use without the data that waits there.
-        let is_behind = self.context.store.backlog().offsite().is_behind_by_choice();
+        let is_behind = self.context.store.backlog().offsite().is_behind_by_choice()
+            || (self.is_remote() && !self.knows_offsite);
         let catches_up = self.context.offsite_progress().is_some();
         self.progress.with(|state| {
             state.sent = sequence;

@@ -108,7 +108,15 @@ pub(super) async fn begin_session(
         sharing: options.shared,
         ..SessionPlan::new(parts, options.tail)
     };
-    Ok((plan.begin().await?, setup.services()))
+    let session = match plan.begin().await {
+        // The newest journals may still be only at the main home. The state directory has the earlier files.
+        Err(error @ MountError::Fetch { .. }) if is_standby && setup.is_second_home().await => {
+            let offline = setup.begin_offline(&error.to_string()).await;
+            offline.map_err(|_| error)?
+        }
+        begun => begun?,
+    };
+    Ok((session, setup.services()))
 }
 
 /// Makes the checks of [`begin_session`] that need no lock.
@@ -255,6 +263,15 @@ impl<'a> LocalSetup<'a> {
             },
             () = self.metad.until_node_is_cut_off() => Ok(true),
         }
+    }
+
+    /// Whether this mount belongs to a home other than the main one.
+    async fn is_second_home(&self) -> bool {
+        let Some(home) = &self.options.home else {
+            return false;
+        };
+        let homes = self.metad.homes().await;
+        homes.is_ok_and(|homes| homes.main.is_some_and(|main| main != home.location))
     }
 
     /// Returns why the cluster cannot be used now, or `None` if it answers. A refusal is an answer too.

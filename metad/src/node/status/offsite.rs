@@ -5,12 +5,12 @@ use crate::plan::index::VolumeHealth;
 use crate::state::State;
 use crate::state::kv::{Kv, KvError};
 use qsfs_metad_state::internal::offsite_status;
-use qsfs_proto::internal::{OFFSITE_WITHIN_MS, OffsiteStatus};
+use qsfs_proto::internal::OffsiteStatus;
 use qsfs_proto::status::{Finding, FindingKind, StatusVerdict};
 use qsfs_zstor::id::VolumeId;
 use std::collections::BTreeMap;
 
-/// Returns what waits of the volumes that have the setting, and a policy that names locations.
+/// Returns what waits of the volumes with a policy that names locations, if they have the setting or data from it.
 pub(super) fn of_all<K: Kv>(
     state: &State<K>,
     term: &mut LeaderTerm,
@@ -23,11 +23,11 @@ pub(super) fn of_all<K: Kv>(
         .filter(|volume| volume.policy.survive_locations > 0);
     let mut all = BTreeMap::new();
     for id in Vec::from_iter(volumes.map(|volume| volume.id)) {
-        if state.offsite_within_ms(id)? > *OFFSITE_WITHIN_MS.start() {
-            all.insert(
-                id,
-                offsite_status(state, &mut term.index, id, rate, now_ms)?,
-            );
+        if state.offsite_extended_until_ms(id)? > 0 {
+            let mut status = offsite_status(state, &mut term.index, id, rate, now_ms)?;
+            // The home that has the data may be off, and the rate takes minutes to fade.
+            status.is_held_up |= term.index.health(id).unreadable > 0;
+            all.extend((status.is_extended() || status.is_by_choice).then_some((id, status)));
         }
     }
     Ok(all)

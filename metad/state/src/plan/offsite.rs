@@ -41,6 +41,8 @@ pub fn offsite_status<K: Kv>(
                 .and_then(|found| found.newer_since_ms);
             status.waiting_bytes = safe.newer_bytes;
             status.age_ms = since_ms.map_or(0, |since_ms| now_ms.saturating_sub(since_ms));
+            status.is_by_choice = safe.newer_bytes > 0
+                && since_ms.unwrap_or(now_ms) < state.offsite_extended_until_ms(id)?;
         }
     }
     Ok(OffsiteStatus {
@@ -48,6 +50,8 @@ pub fn offsite_status<K: Kv>(
         bytes_per_s: (index.pending_shards().0 == 0).then_some(repair_bytes_per_s),
         is_held_up: state.repair_controls()?.heal_paused_ms.is_some()
             || index.has_blocked_moves(id),
+        is_by_choice: status.is_by_choice
+            || (!index.is_complete() && state.offsite_extended_until_ms(id)? > 0),
         is_counting: !index.is_complete(),
         ..status
     })

@@ -23,6 +23,8 @@ pub struct OffsiteStatus {
     pub bytes_per_s: Option<u64>,
     /// Whether repairs are paused, or find no place for some shards of the volume.
     pub is_held_up: bool,
+    /// Whether data waits that a present or former setting has let stay at home. While counting, it means "perhaps".
+    pub is_by_choice: bool,
     /// Whether no leader has counted the records yet, so that only `within_ms` is known.
     pub is_counting: bool,
 }

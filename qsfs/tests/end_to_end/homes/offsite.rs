@@ -7,6 +7,7 @@ use qsfs_jepsen_tests::wait::holds;
 use qsfs_jepsen_tests::wait_for;
 use qsfs_proto::status::FindingKind;
 use std::fs::File;
+use std::io::ErrorKind;
 use std::thread;
 
 const PHOTO_BYTES: u64 = 4 << 20;
@@ -127,14 +128,21 @@ fn by_default_the_copy_waits_and_the_status_names_the_setting() {
 
 #[test]
 fn a_remote_fsync_waits_for_what_is_only_at_home() {
-    let Some(household) = slow_household() else {
+    let Some(mut household) = slow_household() else {
         return;
     };
     household
         .run(Ams, "volume set photos --offsite-within 3d")
         .ok();
     copy_in(&household, 12);
-    household.run(Ams, "volume set photos --fsync remote").ok();
+    // Only the mount knew that a former setting had left this data at home.
+    household
+        .run(Ams, "volume set photos --offsite-within 20m --fsync remote")
+        .ok();
+    household.reboot(Ams);
+    wait_for("the writer", || {
+        holds(household.machine(Ams).is_writable(), "it is not")
+    });
     wait_for("the new mode", || {
         let (status, json) = household.status()?;
         holds(
@@ -152,4 +160,51 @@ fn a_remote_fsync_waits_for_what_is_only_at_home() {
         .unwrap();
     let (found, printed) = household.extract(&household.freeze(), Ams, &ALBUM, "");
     assert_eq!(found.complete.len(), 12, "{printed}");
+}
+
+/// The second home got no mount without the newest journal, and waited 40 seconds for each file that it lacked.
+#[test]
+fn the_second_home_reads_what_has_arrived_after_a_reboot_without_the_internet() {
+    let Some(mut household) = slow_household() else {
+        return;
+    };
+    let old = "this has arrived";
+    std::fs::write(household.mount().join("old"), old).unwrap();
+    household.run(Ams, "sync @-mount").ok();
+    household
+        .run(Ams, "volume set photos --offsite-within 3d")
+        .ok();
+    (0..12).for_each(|number| ALBUM.add(&household.mount(), number));
+    household.push();
+    let head = household.status().unwrap().0.volumes[0].head;
+    wait_for("the head at the second home", || {
+        holds(
+            household
+                .head_at(Par)
+                .is_some_and(|own| own.datafile.0 == head),
+            head,
+        )
+    });
+    household.network.unplug(Par);
+    household.reboot(Par);
+    household.machine(Par).wait_to_read("old", old);
+    let newest = household.machine(Par).mount().join("photo-11");
+    wait_for("a refusal", || {
+        let kind = std::fs::read(&newest).unwrap_err().kind();
+        holds(
+            [ErrorKind::NotFound, ErrorKind::NetworkUnreachable].contains(&kind),
+            kind,
+        )
+    });
+
+    household.restore_line(Par);
+    household.restore_line(Ams);
+    household.run(Ams, "sync @-mount").ok();
+    wait_for("the newest photo", || {
+        std::fs::read(&newest).map_err(|error| error.to_string())
+    });
+    assert_eq!(
+        ALBUM.read(&household.machine(Par).mount()).complete.len(),
+        12
+    );
 }
