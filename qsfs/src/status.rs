@@ -201,6 +201,25 @@ fn losses(budget: LossBudget) -> String {
     )
 }
 
+/// What is on its way to the other locations. Each line begins with a line break.
+fn upload_lines(volume: &VolumeStatus) -> String {
+    let mut text = String::new();
+    if let Some(upload) = volume.upload {
+        let _ = write!(text, "\n  upload: {upload}");
+    }
+    if let Some(offsite) = volume.offsite {
+        let _ = write!(text, "\n  only at home: {offsite}");
+    }
+    if !volume.slowdown.is_empty() {
+        let _ = write!(
+            text,
+            "\n  writers are slowed down: {}",
+            printable(&volume.slowdown)
+        );
+    }
+    text
+}
+
 fn volume_lines(volume: &VolumeStatus) -> String {
     let mut text = format!(
         "volume {}: policy {}, {} in {} datafiles, head {}, epoch {}, writer {}",
@@ -242,19 +261,7 @@ fn volume_lines(volume: &VolumeStatus) -> String {
             units::bytes(volume.snapshot_bytes)
         );
     }
-    if let Some(upload) = volume.upload {
-        let _ = write!(text, "\n  upload: {upload}");
-    }
-    if let Some(offsite) = volume.offsite {
-        let _ = write!(text, "\n  only at home: {offsite}");
-    }
-    if !volume.slowdown.is_empty() {
-        let _ = write!(
-            text,
-            "\n  writers are slowed down: {}",
-            printable(&volume.slowdown)
-        );
-    }
+    text.push_str(&upload_lines(volume));
     if let Some(retention) = &volume.retention {
         let _ = write!(
             text,

@@ -160,6 +160,7 @@ impl OffsiteBudget {
 
 #[cfg(test)]
 mod tests {
+    use super::super::PushSample;
     use super::super::throttle::WriteThrottle;
     use super::*;
 
@@ -174,6 +175,11 @@ mod tests {
             bytes_per_s: Some(LINK_BYTES_PER_S),
             ..OffsiteStatus::default()
         };
+        let idle = PushSample {
+            data_shards: 2,
+            total_shards: 4,
+            ..PushSample::default()
+        };
         let (mut now, mut most) = (Duration::ZERO, 0);
         for _ in 0..bytes / 10_000_000 {
             throttle
@@ -184,7 +190,7 @@ mod tests {
                 .max(Duration::from_millis(100));
             assert!(throttle.choose_home(now, true));
             now += time;
-            throttle.observe(now, super::super::PushSample::default());
+            throttle.observe(now, idle);
             status.all_waiting_bytes = (status.all_waiting_bytes + 10_000_000)
                 .saturating_sub(scale(LINK_BYTES_PER_S, millis(time), 1_000));
             most = most.max(status.all_waiting_bytes);

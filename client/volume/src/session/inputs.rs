@@ -42,6 +42,11 @@ pub(super) struct MountInputs {
     pub(super) recovered: Recovered,
 }
 
+fn backends_of(parts: &SessionParts, home: Option<LocationName>) -> Arc<Backends> {
+    let backends = Backends::new(Arc::clone(&parts.cluster), Arc::clone(&parts.connector));
+    Arc::new(backends.for_volume(parts.volume.id).with_home(home))
+}
+
 impl MountInputs {
     pub(super) async fn gather(
         parts: &mut SessionParts,
@@ -61,12 +66,7 @@ impl MountInputs {
         let records = Arc::new(
             records_for_recovery(cluster.as_ref(), &parts.media, &parts.dir, &volume).await?,
         );
-        let connector = Arc::clone(&parts.connector);
-        let backends = Arc::new(
-            Backends::new(Arc::clone(&cluster), connector)
-                .for_volume(volume.id)
-                .with_home(home),
-        );
+        let backends = backends_of(parts, home);
         // Ask after the records were listed, so that no rollback can lie unnoticed between the volume and its records.
         let (listed, rollback_epoch) = tokio::join!(
             backends.refresh(Duration::ZERO),
@@ -172,8 +172,7 @@ impl MountInputs {
                 .inspect_err(|_| recovered.opened.store.stop())?;
         }
         let cluster = Arc::clone(&parts.cluster);
-        let backends = Backends::new(Arc::clone(&cluster), Arc::clone(&parts.connector));
-        let backends = Arc::new(backends.for_volume(parts.volume.id).with_home(home));
+        let backends = backends_of(parts, home);
         let view = VolumeView {
             volume: Volume {
                 head,

@@ -199,7 +199,7 @@ fn the_second_home_reads_what_has_arrived_after_a_reboot_without_the_internet() 
 
     household.restore_line(Par);
     household.restore_line(Ams);
-    household.run(Ams, "sync @-mount").ok();
+    wait_for("a safe volume", || household.healed());
     wait_for("the newest photo", || {
         std::fs::read(&newest).map_err(|error| error.to_string())
     });
