@@ -36,6 +36,8 @@ const PAUSE: Duration = Duration::from_millis(100);
 const LISTED_FILES: usize = 500;
 /// The time between the end of `tar x` and the listing.
 const LISTING_AFTER: Duration = Duration::from_secs(4);
+/// An owner has given an idle tree up after this time.
+const GIVEN_UP_AFTER: Duration = Duration::from_secs(35);
 const LARGE_BYTES: u64 = 24_000_000;
 
 /// A tree of small files, with an archive and a repository of it.
@@ -272,11 +274,13 @@ impl Bench<'_> {
         self.run_in(&dir, WORKS[0].1, &source);
         sleep(LISTING_AFTER);
         let script = format!("test $(ls -l | grep -c ^-) = {LISTED_FILES}");
-        let [other, owner] =
-            [2, 1].map(|index| self.run_in(&mounts[index].path_of(&dir), &script, &source));
+        let list = || self.run_in(&mounts[2].path_of(&dir), &script, &source);
+        let owned = list();
+        sleep(GIVEN_UP_AFTER);
+        let unowned = list();
         vec![figure(
-            "`ls -l` of 500 new files: s on another machine, s on the owner",
-            format!("{:.2}, {:.2}", other.as_secs_f64(), owner.as_secs_f64()),
+            "`ls -l` of 500 new files: s on another machine, s once the tree has no owner",
+            format!("{:.2}, {:.2}", owned.as_secs_f64(), unowned.as_secs_f64()),
         )]
     }
 
