@@ -23,15 +23,17 @@ pub enum AgentError {
     Busy(PathBuf),
     /// The data directory does not exist or belongs to no agent.
     #[error(
-        "{0} is not the data directory of a joined agent; run `qsfs agent join TOKEN --data {0}` first"
+        "{0} is not the data directory of a joined agent; give this machine its disks with `qsfs join TOKEN --disk \
+         DIR`, or set up only the agent with `qsfs agent join TOKEN --data {0}`"
     )]
     NotJoined(PathBuf),
     /// The data directory has an interrupted join.
-    #[error("the join with {0} was interrupted; run the same `qsfs agent join` again")]
+    #[error("the join with {0} was interrupted; run the same `qsfs init`, `qsfs join` or `qsfs agent join` again")]
     Unfinished(PathBuf),
     /// The data directory belongs to an agent that has joined already.
     #[error(
-        "{path} has already joined (agent {agent} of cluster {cluster}); run `qsfs agent serve --data {path}`"
+        "{path} has already joined (agent {agent} of cluster {cluster}); start it with `systemctl start qsfs-agent`, \
+         or by hand with `qsfs agent serve --data {path}`"
     )]
     AlreadyJoined {
         /// Data directory.

@@ -383,8 +383,8 @@ pub async fn take(data: &Path, to: &Path) -> Result<BackupFacts, NodeError> {
     if !DataDir::is_in_use(data)? {
         let data = data.display();
         return Err(NodeError::Option(format!(
-            "no metad runs on {data}, and only a running one writes backups: start it with `qsfs metad serve --data \
-             {data}`, or take the backup on the machine of another one"
+            "no metad runs on {data}, and only a running one writes backups: start it (`systemctl start qsfs-metad`, \
+             or `qsfs metad serve --data {data}`), or take the backup on the machine of another one"
         )));
     }
     // Copy the key first: if the target is not writable, we fail before the node makes a backup.

@@ -374,9 +374,9 @@ async fn check_majority_lost(
     let newest = voters.newest();
     if newest == BTreeSet::from([node.id.0]) && !dir.is_renewing() {
         return Err(NodeError::Option(format!(
-            "{name} is the only voter of its cluster, so there is nothing to recover: start it with `qsfs metad serve \
-             --data {data}`. `qsfs certificate renew --authority {data}` writes a missing cluster file, `qsfs token \
-             create --role metad` creates tokens for others"
+            "{name} is the only voter of its cluster, so there is nothing to recover: start it (`systemctl start \
+             qsfs-metad`, or `qsfs metad serve --data {data}`). `qsfs certificate renew --authority {data}` writes a \
+             missing cluster file, `qsfs token create --role metad` creates tokens for others"
         )));
     }
     let mut others: BTreeSet<String> = voters.addresses.values().cloned().collect();
@@ -389,7 +389,8 @@ async fn check_majority_lost(
              empty directory"
         ),
         false => format!(
-            "start {name} with `qsfs metad serve --data {data}`, or remove it with `qsfs metad remove {name} --apply`"
+            "start {name} (`systemctl start qsfs-metad`, or `qsfs metad serve --data {data}`), or remove it with `qsfs \
+             metad remove {name} --apply`"
         ),
     };
     // This node would count as one more vote, unless its log has been given up already.

@@ -36,8 +36,8 @@ pub enum NodeError {
     },
     /// The data directory already holds a node.
     #[error(
-        "data directory {path} already holds the metad {name} of cluster {cluster}: run it with `qsfs metad serve`, \
-         or choose another directory", path = path.display()
+        "data directory {path} already holds the metad {name} of cluster {cluster}: start it (`systemctl start \
+         qsfs-metad`, or `qsfs metad serve`), or choose another directory", path = path.display()
     )]
     Initialised {
         /// Data directory.
@@ -57,8 +57,8 @@ pub enum NodeError {
     },
     /// The data directory holds no node.
     #[error(
-        "{path} holds no metad: run this on a machine with a metadata node, or create one here with \
-         `qsfs metad bootstrap` or `qsfs metad join`",
+        "{path} holds no metad: run this on a machine with a metadata node, or create one here with `qsfs init` or \
+         `qsfs join` (by hand: `qsfs metad bootstrap` or `qsfs metad join`)",
         path = path.display()
     )]
     Empty {
@@ -88,9 +88,10 @@ pub enum NodeError {
     },
     /// The node was removed from the cluster.
     #[error(
-        "metad {name} was removed from the cluster. Delete its data directory: it is no longer needed, and it \
-         contains the private key of the cluster's certificate authority. To add this metad again, create a token \
-         with `qsfs token create --role metad` and join with an empty directory (`qsfs metad join`)"
+        "metad {name} was removed from the cluster. Delete its data directory: it is no longer needed, and it contains \
+         the private key of the cluster's certificate authority. To add this metad again, create a token with `qsfs \
+         token create --role metad`, join with an empty directory (`qsfs metad join`), and run `systemctl start \
+         qsfs-metad`"
     )]
     Removed {
         /// Name of the node.
@@ -139,8 +140,8 @@ pub enum NodeError {
     Raft(String),
     /// A read found corrupt state while the node ran.
     #[error(
-        "the state in {path} is corrupt ({reason}): this metad restarts (`qsfs metad serve` does so by itself) and \
-         rebuilds it from its snapshot and log, or from its peers", path = path.display()
+        "the state in {path} is corrupt ({reason}): this metad restarts by itself and rebuilds it from its snapshot \
+         and log, or from its peers", path = path.display()
     )]
     Rotten {
         /// Data directory.
@@ -150,8 +151,8 @@ pub enum NodeError {
     },
     /// There is no space for data that must be durable.
     #[error(
-        "the disk of {path} is full ({reason}): make room on it; this metad then restarts (`qsfs metad serve` does so \
-         by itself) and catches up. Acknowledged changes are not lost", path = path.display()
+        "the disk of {path} is full ({reason}): make room on it; this metad then restarts by itself and catches up. \
+         Acknowledged changes are not lost", path = path.display()
     )]
     Full {
         /// Data directory.

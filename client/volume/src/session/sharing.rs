@@ -57,8 +57,8 @@ impl Session {
         let why = if self.mount.gap.is_some() {
             "journals of the volume are missing; mount it without --shared to see which"
         } else if self.context.backends.hosted().is_empty() {
-            "shared mounts reach each other through agents, and no agent hosts a backend; add one with \
-             `qsfs agent join`"
+            "shared mounts reach each other through agents, and no agent hosts a backend; add a machine with `qsfs \
+             join TOKEN --disk DIR`, or a disk with `qsfs backend attach`"
         } else {
             return Ok(());
         };

@@ -21,7 +21,8 @@ use std::time::Duration;
 const AGENTS_MAX: usize = 16_384;
 
 /// Advice for a metad whose certificate has expired, which happens only if it was not running.
-const ADVICE: &str = "start this metad again (qsfs metad serve), it then renews itself";
+const ADVICE: &str = "start this metad again (`systemctl restart qsfs-metad`, or `qsfs metad serve`); it then renews \
+                      itself";
 
 /// Expiry of the certificates that agents presented to this node, by `location/node`. Not replicated: agents connect to
 /// the leader.

@@ -65,8 +65,8 @@ impl Service {
             return Ok(());
         }
         let text = format!(
-            "{name} has not shown that it has the disk of backend {id}; give that disk to `qsfs agent join` or `qsfs \
-             backend attach` of version 0.9.0 or later"
+            "{name} has not shown that it has the disk of backend {id}; give that disk to `qsfs join`, `qsfs backend \
+             attach` or `qsfs agent join` of version 0.9.0 or later"
         );
         Err(MetadError::Denied(text).into())
     }

@@ -53,7 +53,7 @@ fn check_locations(members: &[Member], found: &mut Vec<Finding>) {
         if all >= 3 && count * 2 > all && location != UNKNOWN_LOCATION {
             let text = format!(
                 "{count} of {all} voting metads are at {location}: without that location nothing can be committed; \
-                 move one elsewhere (qsfs metad join there, qsfs metad remove here)"
+                 move one elsewhere (`qsfs join --voter` on a new machine there, `qsfs metad remove` here)"
             );
             found.push(Finding::new(
                 FindingKind::MetadMajority,

@@ -71,20 +71,20 @@ findings! {
         section: Storage,
         meaning: "No backend of a location answers. Data stays readable within the loss budget, and new data is stored \
             below policy.",
-        advice: "Start its agents (`systemctl start qsfs-agent`, or `qsfs agent serve`); repairs follow \
-            automatically. By default, its shards are rebuilt elsewhere after three days, unless `qsfs heal away \
-            LOCATION 7d` announces that it will return. If only a system disk is lost, follow \"Reinstall a machine\" \
-            in the manual, and the machine takes its disks back. If the disks are gone for good, run `qsfs backend \
-            retire` for their backends.",
+        advice: "Start its agents (`systemctl start qsfs-agent`; otherwise the container, or `qsfs agent serve`); \
+            repairs follow automatically. By default, its shards are rebuilt elsewhere after three days, unless `qsfs \
+            heal away LOCATION 7d` announces that it will return. If only a system disk is lost, follow \"Reinstall a \
+            machine\" in the manual, and the machine takes its disks back. If the disks are gone for good, run `qsfs \
+            backend retire` for their backends.",
     }
     NodeDown {
         name: "NODE_DOWN",
         section: Storage,
         meaning: "No backend of one node answers.",
-        advice: "Start its agent (`systemctl start qsfs-agent`, or `qsfs agent serve`). After `--lost-after`, its \
-            shards are rebuilt elsewhere, unless `qsfs heal away LOCATION/NODE 7d` announces that it will return. If \
-            only its system disk is lost, follow \"Reinstall a machine\" in the manual, and it takes its disks back. \
-            If the disks are gone for good, run `qsfs backend retire` for their backends.",
+        advice: "Start its agent (`systemctl start qsfs-agent`; otherwise the container, or `qsfs agent serve`). After \
+            `--lost-after`, its shards are rebuilt elsewhere, unless `qsfs heal away LOCATION/NODE 7d` announces that \
+            it will return. If only its system disk is lost, follow \"Reinstall a machine\" in the manual, and it \
+            takes its disks back. If the disks are gone for good, run `qsfs backend retire` for their backends.",
     }
     BackendDown {
         name: "BACKEND_DOWN",
@@ -283,7 +283,7 @@ findings! {
             is on no backend or at too few places, or a kit does not open it.",
         advice: "Do what the text says. Attached 0-dbs hold no label, so give their agents a small directory as well \
             (`qsfs backend attach DIR=1GiB --apply`). Until then, keep a metadata backup on another machine (`qsfs \
-            metad backup --data DIR --to FILE`).",
+            metad backup --data /var/lib/qsfs/metad --to FILE`).",
     }
     PushBlocked {
         name: "PUSH_BLOCKED",
@@ -302,17 +302,17 @@ findings! {
         name: "NO_QUORUM",
         section: Metadata,
         meaning: "No majority of the metadata nodes answers. Mounts still work locally, but nothing is committed.",
-        advice: "Start the missing nodes (`systemctl start qsfs-metad`, or `qsfs metad serve`). With two homes, \
-            `qsfs takeover --apply` at the second one continues without the main home. If the nodes are lost for good, \
-            follow \"Recovery\" in the manual.",
+        advice: "Start the missing nodes (`systemctl start qsfs-metad`; otherwise the container, or `qsfs metad \
+            serve`). With two homes, `qsfs takeover --apply` at the second one continues without the main home. If the \
+            nodes are lost for good, follow \"Recovery\" in the manual.",
     }
     MetadDown {
         name: "METAD_DOWN",
         section: Metadata,
         meaning: "A metadata node does not answer. Another failure may cost the quorum.",
-        advice: "Switch its machine on, start it (`systemctl start qsfs-metad`, or `qsfs metad serve`), or read its \
-            log (`journalctl -u qsfs-metad`). If its system disk is lost, follow \"Reinstall a machine\" in the \
-            manual.",
+        advice: "Switch its machine on, start it (`systemctl start qsfs-metad`; otherwise the container, or `qsfs \
+            metad serve`), or read its log (`journalctl -u qsfs-metad`). If its system disk is lost, follow \
+            \"Reinstall a machine\" in the manual.",
     }
     ShardsBad {
         name: "SHARDS_BAD",
@@ -388,15 +388,16 @@ findings! {
         name: "METAD_MAJORITY",
         section: Metadata,
         meaning: "One location has a majority of the metadata voters, so its failure stops all commits.",
-        advice: "Run `qsfs token create --role metad`, `qsfs metad join` at another location, then `qsfs metad remove \
-            NAME --apply`.",
+        advice: "Run `qsfs token create --role metad`, and `qsfs join TOKEN --voter` on a new machine at a location \
+            without a metadata node. Then run `qsfs metad remove NAME --apply` for a node of the majority. For a \
+            machine that is set up already, follow \"Add or replace a metadata node\" in the manual.",
     }
     MetadFew {
         name: "METAD_FEW",
         section: Metadata,
         meaning: "Fewer than three metadata nodes vote, so the loss of one stops the cluster.",
-        advice: "Run `qsfs token create --role metad`, then `qsfs join` with that token on a machine at another \
-            location. In a cluster that was set up by hand, use `qsfs metad join` with an empty directory.",
+        advice: "Run `qsfs token create --role metad`, then `qsfs join` with that token on a new machine at another \
+            location. For a machine that is set up already, follow \"Add or replace a metadata node\" in the manual.",
     }
     MetadDiskFull {
         name: "METAD_DISK_FULL",
@@ -423,29 +424,29 @@ findings! {
         name: "BACKUP_OLD",
         section: Metadata,
         meaning: "A metadata node has not written its hourly backup for three hours.",
-        advice: "Check its log and disk. `qsfs metad backup --data DIR --to FILE` writes one now.",
+        advice: "Check its log and disk. `qsfs metad backup --data /var/lib/qsfs/metad --to FILE` writes one now.",
     }
     BackupFailing {
         name: "BACKUP_FAILING",
         section: Metadata,
         meaning: "A metadata node could not write its newest backup, or read it back.",
-        advice: "Repair what the text reports, then run `qsfs metad backup --data DIR --to FILE`.",
+        advice: "Repair what the text reports, then run `qsfs metad backup --data /var/lib/qsfs/metad --to FILE`.",
     }
     BackupShrunk {
         name: "BACKUP_SHRUNK",
         section: Metadata,
         meaning: "A metadata backup has less than half the rows of the previous one, so older backups are kept.",
-        advice: "Unless you have deleted that much, copy `DATA/backups` to a safe place, and inspect the files with \
-            `qsfs metad verify FILE`.",
+        advice: "Unless you have deleted that much, copy `/var/lib/qsfs/metad/backups` to a safe place, and inspect \
+            the files with `qsfs metad verify FILE`.",
     }
     CertificateExpires {
         name: "CERTIFICATE_EXPIRES",
         section: Metadata,
         meaning: "A metadata node or agent has failed to renew its certificate, which expires within 30 days or a \
             sixth of its lifetime, whichever is less (critical: 3 days or a 24th). Nobody can connect to it then.",
-        advice: "Check its log, and run `qsfs certificate renew --data DIR` on its machine. If an agent's certificate \
-            has expired, add `--token-file FILE` with a token from `qsfs token create --role agent`; its backends are \
-            not affected.",
+        advice: "Check its log, and run `qsfs certificate renew --data DIR` on its machine, where DIR is usually \
+            `/var/lib/qsfs/metad` or `/var/lib/qsfs/agent`. If an agent's certificate has expired, add `--token-file \
+            FILE` with a token from `qsfs token create --role agent`; its backends are not affected.",
     }
     AuthorityExpires {
         name: "AUTHORITY_EXPIRES",
