@@ -28,7 +28,9 @@ pub enum AgentError {
     )]
     NotJoined(PathBuf),
     /// The data directory has an interrupted join.
-    #[error("the join with {0} was interrupted; run the same `qsfs init`, `qsfs join` or `qsfs agent join` again")]
+    #[error(
+        "the join with {0} was interrupted; run the same `qsfs init`, `qsfs join` or `qsfs agent join` again"
+    )]
     Unfinished(PathBuf),
     /// The data directory belongs to an agent that has joined already.
     #[error(

@@ -65,7 +65,7 @@ pub(crate) async fn run(command: &HealCommand, cluster: Option<&Path>) -> anyhow
         HealCommand::Status { json } => status(&connection, *json).await,
         HealCommand::Pause => {
             control(&connection, RepairChange::PauseHeal(true)).await?;
-            print("repairs are paused: no lost shard is rebuilt until `qsfs heal resume`\n")
+            print("repairs are paused: no lost shard is repaired until `qsfs heal resume`\n")
         }
         HealCommand::Resume => {
             control(&connection, RepairChange::PauseHeal(false)).await?;

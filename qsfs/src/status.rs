@@ -188,7 +188,7 @@ fn recovery_line(status: &Status) -> String {
         .iter()
         .filter_map(|volume| Some(volume.drills.as_ref()?.last.as_ref()?.ended_ms));
     format!(
-        "backup on the backends: {}; last drill: {}",
+        "backup on the data disks: {}; last drill: {}",
         since(status.last_stored_backup_ms),
         since(drilled.max().unwrap_or(0))
     )
@@ -303,7 +303,7 @@ fn volume_lines(volume: &VolumeStatus) -> String {
         let _ = write!(text, "\n  next drill: {}", units::date(due_ms));
     }
     if volume.kit_recovers_cluster {
-        text.push_str("\n  its kit can recover the cluster from the backends");
+        text.push_str("\n  its kit can recover the cluster from the disks");
     }
     if volume.to_reencode > 0 {
         let _ = write!(text, "\n  to re-encode: {} datafiles", volume.to_reencode);

@@ -188,7 +188,7 @@ pub fn unknown_status(error: &anyhow::Error) -> StatusAnswer {
         name: FindingKind::NoQuorum.to_string(),
         subject: "metad".into(),
         text: format!(
-            "no metadata node answers ({}), so the state of volumes and backends is unknown",
+            "no metadata node answers ({}), so the state of volumes and disks is unknown",
             message(error)
         ),
         severity: StatusVerdict::Critical,

@@ -30,7 +30,7 @@ pub fn may_still_fail(volume: &VolumeStatus) -> String {
     let kinds = [
         (left.locations, "location"),
         (left.nodes, "node"),
-        (left.backends, "backend"),
+        (left.backends, "disk"),
     ];
     let Some((count, kind)) = kinds.into_iter().find(|(count, _)| *count > 0) else {
         return "nothing".to_owned();
@@ -131,7 +131,7 @@ fn rebalancing(status: &RebalanceStatus) -> String {
         None => format!("moving {}/s", units::bytes(status.bytes_per_s)),
     };
     let points = counted(status.spread_points, "point");
-    format!("rebalancing: backends differ by {points}, {progress}")
+    format!("rebalancing: disks differ by {points}, {progress}")
 }
 
 fn repairs(resilver: &ResilverStatus) -> String {
@@ -141,16 +141,16 @@ fn repairs(resilver: &ResilverStatus) -> String {
         .and_then(|controls| controls.heal_paused_ms)
     {
         return format!(
-            "re-silver: paused {}, {} shards to rebuild",
+            "repair: paused {}, {} shards pending",
             units::since(since_ms),
             resilver.pending_shards
         );
     }
     if resilver.pending_shards == 0 && resilver.running == 0 && resilver.waiting_for.is_none() {
-        return "re-silver: nothing to do".to_owned();
+        return "repair: nothing to do".to_owned();
     }
     let mut line = format!(
-        "re-silver: {} shards to rebuild, {} running, {}/s",
+        "repair: {} shards pending, {} running, {}/s",
         resilver.pending_shards,
         resilver.running,
         units::bytes(resilver.bytes_per_s)
@@ -187,7 +187,7 @@ mod tests {
             (None, "2 locations"),
             (Some(budget(2, 2, 1)), "2 locations, only 1 disk"),
             (Some(budget(1, 1, 0)), "1 location, no disk"),
-            (Some(budget(0, 0, 4)), "4 backends"),
+            (Some(budget(0, 0, 4)), "4 disks"),
             (Some(budget(0, 0, 0)), "nothing"),
         ] {
             let volume = VolumeStatus {

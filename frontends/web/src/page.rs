@@ -68,8 +68,8 @@ pub(crate) fn overview(
         .grid {
             (chart("Used space", samples, |sample| sample.used_bytes, units::bytes))
             (chart("Not pushed yet", samples, |sample| sample.at_risk_bytes, units::bytes))
-            (chart("Shards to rebuild", samples, |sample| sample.shards_to_rebuild, number))
-            (chart("Backends up", samples, |sample| sample.backends_up, number))
+            (chart("Shards to repair", samples, |sample| sample.shards_to_rebuild, number))
+            (chart("Disks up", samples, |sample| sample.backends_up, number))
         }
     };
     document(&format!("QSFS: {}", status.verdict.as_str()), &body)
@@ -204,7 +204,7 @@ fn storage(status: &Status) -> Markup {
                     @for backend in backends {
                         label.row {
                             span {
-                                (backend.path) " " small { "backend " (backend.id) } " "
+                                (backend.path) " " small { "disk " (backend.id) } " "
                                 b.(backend.state) { (backend.state) }
                             }
                             small { (units::bytes(backend.used_bytes)) " of " (units::bytes(backend.capacity_bytes)) }

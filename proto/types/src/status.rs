@@ -350,9 +350,9 @@ impl BackendStatus {
 pub fn holds_tails(backend: u64, volumes: &[String]) -> String {
     let volumes = volumes.join(" and of ");
     format!(
-        "backend {backend} holds the tail of {volumes}, with changes that are not pushed yet. While the backend is \
-         drained, the writer of a volume pushes them. If the writer is gone, mount the volume again, or on another \
-         machine with --takeover. A tail that a takeover has set aside stays until `qsfs takeover --discard-newer`"
+        "disk {backend} holds the tail of {volumes}, with changes that are not pushed yet. While the disk is drained, \
+         the writer of a volume pushes them. If the writer is gone, mount the volume again, or on another machine with \
+         --takeover. A tail that a takeover has set aside stays until `qsfs takeover --discard-newer`"
     )
 }
 

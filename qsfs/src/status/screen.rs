@@ -386,7 +386,7 @@ fn volumes(status: &Status) -> Vec<String> {
 fn locations(status: &Status) -> Vec<String> {
     let mut locations = crate::location::sum(status);
     locations.sort_by_key(|location| location.backends_up == location.backends);
-    let mut table = TextTable::new(&["LOCATION", "NODES", "BACKENDS UP", "USED", "FREE", "TOTAL"]);
+    let mut table = TextTable::new(&["LOCATION", "NODES", "DISKS UP", "USED", "FREE", "TOTAL"]);
     for location in locations {
         table.row(vec![
             cut(&location.name, NAME_COLUMNS),

@@ -54,7 +54,7 @@ fn a_new_disk_takes_its_share_unless_repairs_are_paused() {
         });
     wait_for("`heal status` to show the rebalancing", || {
         let shown = cluster.run("heal status").stdout;
-        holds(shown.contains("rebalancing: backends differ by"), shown)
+        holds(shown.contains("rebalancing: disks differ by"), shown)
     });
     let status = cluster
         .binary()

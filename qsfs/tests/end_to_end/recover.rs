@@ -191,7 +191,7 @@ fn a_backup_reaches_the_backends_by_itself_and_survives_a_location() {
     cluster.wait_status("a backup", |status| {
         status["last_stored_backup_ms"].as_u64() > Some(changed_ms)
     });
-    assert_has(&cluster.run("status").ok().stdout, &["on the backends"]);
+    assert_has(&cluster.run("status").ok().stdout, &["on the data disks"]);
     let token = cluster.run("token create --role client").ok().stdout;
     cluster
         .run(&format!("--cluster ~/guest.toml client join {token}"))

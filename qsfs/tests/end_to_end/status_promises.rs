@@ -60,7 +60,7 @@ fn the_status_counts_voters_labels_disks_and_filesystems() {
     assert_has(
         &run("status".into()).ok().stdout,
         &[
-            "1 backend ",
+            "1 disk ",
             "limit: the only voting metadata node, m1 at ams, must not fail",
             "`qsfs backend attach DIR=1GiB --apply`",
         ],

@@ -42,7 +42,7 @@ pub fn tail_line(tail: &TailReport) -> String {
     let place = if ids.is_empty() {
         "the agents".to_owned()
     } else {
-        format!("backends {}", ids.join(" and "))
+        format!("disks {}", ids.join(" and "))
     };
     let degraded = if tail.degraded {
         " (local for now)"

@@ -193,8 +193,10 @@ impl Directory for Service {
             Some(Role::Admin) => {
                 "run `qsfs certificate renew --authority DATA` on the machine of a metadata node"
             }
-            _ => "ask an admin for a new kit, and run `qsfs join --kit FILE`; on a server or a machine that was set up \
-                  by hand, ask for a token, and run `qsfs client join`",
+            _ => {
+                "ask an admin for a new kit, and run `qsfs join --kit FILE`; on a server or a machine that was set up \
+                  by hand, ask for a token, and run `qsfs client join`"
+            }
         };
         Err(MetadError::Denied(format!("the certificate {name} was fenced; {advice}")).into())
     }

@@ -94,7 +94,7 @@ pub(super) fn find_with_damage(
     }
     if inputs.counting {
         let text = if inputs.leads {
-            "the leader is still scanning all records, because it was just elected or backends changed; the counts of \
+            "the leader is still scanning all records, because it was just elected or disks changed; the counts of \
              missing shards and datafiles are minimums"
         } else {
             "this metad does not lead and is still scanning records; the counts of missing shards and datafiles are \
@@ -109,7 +109,7 @@ pub(super) fn find_with_damage(
     }
     if inputs.bad_shards > 0 {
         let text = format!(
-            "{} must be rebuilt, because reads or scrubs found damage or missing pieces",
+            "{} must be repaired, because reads or scrubs found damage or missing pieces",
             units::counted(inputs.bad_shards, "shard")
         );
         found.push(Finding::new(
@@ -197,7 +197,7 @@ fn check_backends(inputs: &StatusInputs<'_>, found: &mut Vec<Finding>) {
         let least = (backend.capacity_bytes / 100 * FULL_BELOW_PERCENT).max(SHARD_ROOM_BYTES);
         if facts.healthy && backend.intent == Intent::Serve && facts.free_bytes < least {
             let text = format!(
-                "backend {} on {}/{} is full: it has {} free, less than the threshold of {}",
+                "disk {} on {}/{} is full: it has {} free, less than the threshold of {}",
                 backend.id,
                 backend.location,
                 backend.node,
@@ -234,25 +234,25 @@ fn check_datafiles(volume: &VolumeInputs, damaged: u64, found: &mut Vec<Finding>
             .and_then(|safe| safe.readable.as_ref())
         {
             Some(_) => {
-                ". If backends are lost, `qsfs takeover --state safe` continues from an earlier state"
+                ". If disks are lost, `qsfs takeover --state safe` continues from an earlier state"
             }
             None => "",
         };
         let cause = match damaged {
-            0 => "no damage is known, but backends are away, and reads fail until they return"
+            0 => "no damage is known, but disks are away, and reads fail until they return"
                 .to_owned(),
             _ if damaged == status.unreadable => {
                 "they are damaged, so bring back every disk that is away, and keep replaced ones"
                     .to_owned()
             }
             _ => format!(
-                "{damaged} of them are damaged, and the others only need backends that are away"
+                "{damaged} of them are damaged, and the others only need disks that are away"
             ),
         };
         let next = match damaged {
-            0 => ", and the next step if these backends are gone for good".to_owned(),
+            0 => ", and the next step if these disks are gone for good".to_owned(),
             _ => format!(
-                ". `qsfs fsck {name} --repair --from SOURCE` heals them from a mirror or an old disk. Without one, \
+                ". `qsfs fsck {name} --repair --from SOURCE` repairs them from a mirror or an old disk. Without one, \
                  `qsfs fsck {name} --accept-loss` saves what is left"
             ),
         };

@@ -37,8 +37,7 @@ pub(super) fn find(inputs: &StatusInputs<'_>, found: &mut Vec<Finding>) {
                 .any(|(backend, _)| failure(inputs, backend).is_none())
         {
             let advice = advice(inputs, &all, &format!("Start its agents. {REJOIN}"));
-            let text =
-                format!("location {location} is down: none of its backends answers. {advice}");
+            let text = format!("location {location} is down: none of its disks answers. {advice}");
             warn(FindingKind::LocationDown, location.to_string(), text);
             continue;
         }
@@ -74,15 +73,15 @@ fn backend_text(inputs: &StatusInputs<'_>, entry: &LoadedBackend) -> String {
     } = &entry.0;
     if failure(inputs, &entry.0).is_some_and(|facts| facts.is_starting) {
         return format!(
-            "backend {id} on {location}/{node} is starting: its agent reads the index of its pieces. Wait for that"
+            "disk {id} on {location}/{node} is starting: its agent reads the index of its pieces. Wait for that"
         );
     }
     let what = match failure(inputs, &entry.0).and_then(BackendFacts::problem) {
         None => "does not answer".to_owned(),
         Some(problem) => format!("has failed ({problem})"),
     };
-    let advice = advice(inputs, &[entry], "Mount or repair its disk");
-    format!("backend {id} on {location}/{node} {what}. {advice}")
+    let advice = advice(inputs, &[entry], "Mount or fix it");
+    format!("disk {id} on {location}/{node} {what}. {advice}")
 }
 
 /// Says how to bring these backends back, what happens to their shards, and how to give the backends up.
@@ -95,7 +94,7 @@ fn advice(inputs: &StatusInputs<'_>, backends: &[&LoadedBackend], repair: &str) 
     let absences = inputs.resilver.absences.iter().filter(is_awaited);
     if let Some(until_ms) = absences.map(|absence| absence.until_ms).max() {
         let left = units::seconds(until_ms.saturating_sub(inputs.now_ms) / 1_000);
-        return format!("Its absence is announced, so nothing is rebuilt for another {left}");
+        return format!("Its absence is announced, so nothing is repaired for another {left}");
     }
     let shards: u64 = backends.iter().map(|(_, load)| load.shards).sum();
     let are_lost = backends
@@ -108,16 +107,16 @@ fn advice(inputs: &StatusInputs<'_>, backends: &[&LoadedBackend], repair: &str) 
     let retire = match &ids[..] {
         [id] => format!("`qsfs backend retire {id} --apply`"),
         _ => format!(
-            "`qsfs backend retire ID --apply` for the backends {}",
+            "`qsfs backend retire ID --apply` for the disks {}",
             ids.join(", ")
         ),
     };
     let counted = units::counted(shards, "shard");
     match (shards, are_lost) {
         (0, _) => format!("{repair}. It holds no shards; if it is gone for good, run {retire}"),
-        (_, false) => format!("{repair}. Otherwise its {counted} will be rebuilt elsewhere"),
+        (_, false) => format!("{repair}. Otherwise a repair will put its {counted} elsewhere"),
         (_, true) => format!(
-            "{repair}. If it is gone for good, wait for the rebuild of its {counted}, and then run {retire}"
+            "{repair}. If it is gone for good, wait for the repair of its {counted}, and then run {retire}"
         ),
     }
 }
@@ -205,13 +204,8 @@ mod tests {
     fn a_lost_disk_node_or_location_is_a_finding_until_it_is_retired() {
         let cases: [(&[u64], _, _, _); 3] = [
             (&[1], "BACKEND_DOWN", "1", "`qsfs backend retire 1 --apply`"),
-            (&[2, 3], "NODE_DOWN", "loc0/n1", "backends 2, 3"),
-            (
-                &[4, 5, 6, 7],
-                "LOCATION_DOWN",
-                "loc1",
-                "backends 4, 5, 6, 7",
-            ),
+            (&[2, 3], "NODE_DOWN", "loc0/n1", "disks 2, 3"),
+            (&[4, 5, 6, 7], "LOCATION_DOWN", "loc1", "disks 4, 5, 6, 7"),
         ];
         for (lost, name, subject, advice) in cases {
             let found = findings(lost, Intent::Serve, &[]);

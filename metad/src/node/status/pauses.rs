@@ -22,7 +22,7 @@ pub(super) fn find(controls: &RepairControls, now_ms: u64, found: &mut Vec<Findi
     let age = |since_ms: u64| units::seconds(now_ms.saturating_sub(since_ms) / 1_000);
     if let Some(since_ms) = controls.heal_paused_ms {
         let text = format!(
-            "repairs have been paused for {}: no lost shard is rebuilt until `qsfs heal resume`",
+            "repairs have been paused for {}: no lost shard is repaired until `qsfs heal resume`",
             age(since_ms)
         );
         found.push(Finding::new(

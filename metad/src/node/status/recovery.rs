@@ -49,7 +49,7 @@ pub(super) fn find(
         warn(
             FindingKind::BackupNotStored,
             "metad",
-            format!("no backup of the metadata can be stored on the backends: {why}"),
+            format!("no backup of the metadata can be stored on the data disks: {why}"),
         );
     }
     for volume in inputs.volumes {

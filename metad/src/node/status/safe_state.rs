@@ -43,7 +43,7 @@ pub(super) fn find<K: Kv>(state: &State<K>, volume: &Volume) -> Result<Vec<Findi
     let mut found = Vec::new();
     if let Some(backend) = state.copies_deleted_on(volume.id)? {
         let text = format!(
-            "for lack of space, backend {backend} has deleted older copies of {name} before the newer data was at its \
+            "for lack of space, disk {backend} has deleted older copies of {name} before the newer data was at its \
              policy"
         );
         found.push(Finding::new(

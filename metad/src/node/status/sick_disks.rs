@@ -81,8 +81,8 @@ impl ReportedDisk<'_> {
             id, location, node, ..
         } = self.backend;
         let text = format!(
-            "the disk of backend {id} ({} on {location}/{node}) {symptom}. Check `dmesg` and `smartctl -a` there, and \
-             replace it with `qsfs backend replace {id} DIR=SIZE --apply`",
+            "disk {id} ({} on {location}/{node}) {symptom}. Check `dmesg` and `smartctl -a` there, and replace it with \
+             `qsfs backend replace {id} DIR=SIZE --apply`",
             self.path
         );
         Finding::new(kind, id, StatusVerdict::Warning, text)

@@ -104,7 +104,7 @@ pub(super) fn find_in_forks<K: Kv>(state: &State<K>) -> Result<Vec<Finding>, KvE
     let ids: Vec<_> = searched.map(|backend| backend.id.to_string()).collect();
     if !ids.is_empty() {
         let text = format!(
-            "these backends may have changes that the last takeover has left behind: {}",
+            "these disks may have changes that the last takeover has left behind: {}",
             ids.join(", ")
         );
         found.push(Finding::new(

@@ -39,7 +39,7 @@ pub(super) fn find(inputs: &StatusInputs<'_>, found: &mut Vec<Finding>) {
         if backends == 0 {
             continue;
         }
-        let backends = units::counted(backends as u64, "backend");
+        let backends = units::counted(backends as u64, "disk");
         let checker = place(*checker);
         let place = place(*agent);
         let text = if *by_metad {
@@ -50,8 +50,8 @@ pub(super) fn find(inputs: &StatusInputs<'_>, found: &mut Vec<Finding>) {
             )
         } else {
             format!(
-                "other agents cannot reach {place} at {endpoint} ({checker} reports: {problem}), though metad can. \
-                 So they cannot read from {backends} there for rebuilds. Open that port for them"
+                "other agents cannot reach {place} at {endpoint} ({checker} reports: {problem}), though metad can. So \
+                 they cannot read from {backends} there for repairs. Open that port for them"
             )
         };
         found.push(Finding::new(

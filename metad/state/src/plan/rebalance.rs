@@ -92,7 +92,7 @@ impl Display for RebalanceHold {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Paused => "`qsfs heal resume`",
-            Self::Backends => "all backends to be up or retired",
+            Self::Backends => "all disks to be up or retired",
             Self::Repairs => "repairs and re-encoding to end",
         })
     }

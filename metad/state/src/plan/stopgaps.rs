@@ -32,7 +32,7 @@ const SEARCH_PAUSE_MS: u64 = 60_000;
 
 pub(super) fn no_room() -> BlockReason {
     BlockReason::MissingBackends(
-        "the backends that are up cannot restore the policy, and keep their remaining space for new data".to_owned(),
+        "the disks that are up cannot restore the policy, and keep their remaining space for new data".to_owned(),
     )
 }
 

@@ -440,7 +440,7 @@ fn a_lost_location_is_rebuilt_on_the_other_and_moved_back_when_it_returns() {
     );
     let waiting = waiting.to_string();
     assert!(
-        waiting.contains("loc1") && waiting.contains("rebuild begins in"),
+        waiting.contains("loc1") && waiting.contains("repair begins in"),
         "{waiting}"
     );
     world.cluster.now_ms += LOCATION_AWAITED_MS;

@@ -32,7 +32,7 @@ impl Display for BlockReason {
             Self::TooFewShards { readable, needed } => {
                 write!(
                     f,
-                    "a rebuild needs {needed} shards, and only {readable} can be read"
+                    "a repair needs {needed} shards, and only {readable} can be read"
                 )
             }
             Self::MissingBackends(missing) => f.write_str(missing),
@@ -80,8 +80,8 @@ impl Display for WaitingFor {
                 let names: Vec<_> = locations.iter().map(LocationName::as_str).collect();
                 write!(
                     f,
-                    "{} at {} to come back; otherwise the rebuild begins in {}",
-                    units::counted(*backends as u64, "backend"),
+                    "{} at {} to come back; otherwise the repair begins in {}",
+                    units::counted(*backends as u64, "disk"),
                     names.join(", "),
                     units::seconds(*lost_in_s)
                 )
@@ -91,14 +91,14 @@ impl Display for WaitingFor {
                     BlockReason::VolumeDeleted => "the release",
                     BlockReason::TooFewShards { .. } => "enough shards",
                     BlockReason::MissingBackends(_) | BlockReason::NoSafeMove => {
-                        "more backends to take the shards"
+                        "more disks to take the shards"
                     }
                 };
                 let datafiles = units::counted(*datafiles as u64, "datafile");
                 write!(f, "{awaited} of {datafiles}. The reason is that {reason}")
             }
             Self::RebuildRetry { error } => {
-                write!(f, "the next try of a rebuild that failed: {error}")
+                write!(f, "the next try of a repair that failed: {error}")
             }
         }
     }
@@ -119,7 +119,7 @@ mod tests {
         assert_eq!(
             format!("waiting for {waiting}"),
             format!(
-                "waiting for more backends to take the shards of 1 datafile. The reason is that {missing}"
+                "waiting for more disks to take the shards of 1 datafile. The reason is that {missing}"
             )
         );
     }

@@ -77,8 +77,6 @@ impl MoveSetbacks {
         let targets = self.targets.iter();
         let (backend, failures) = targets.max_by_key(|(_, failures)| failures.count)?;
         let error = &failures.last_error;
-        Some(format!(
-            "the last move to backend {backend} failed: {error}"
-        ))
+        Some(format!("the last move to disk {backend} failed: {error}"))
     }
 }

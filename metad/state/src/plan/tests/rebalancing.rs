@@ -350,7 +350,7 @@ fn nothing_moves_during_a_pause_or_an_outage() {
     uneven.world.failed.insert(BackendId(8));
     uneven.world.mutate(pause(false));
     uneven.run(3 * DELAY_S);
-    assert!(uneven.waiting_for().contains("all backends"));
+    assert!(uneven.waiting_for().contains("all disks"));
     assert_eq!(uneven.jobs, 0);
     uneven.world.failed.clear();
     uneven.settle();
@@ -468,7 +468,7 @@ fn a_failing_target_is_named_and_does_not_hold_up_the_others() {
     }
     let cause = uneven.waiting_for();
     assert!(
-        cause.contains("backend 2 failed: the disk is read-only"),
+        cause.contains("disk 2 failed: the disk is read-only"),
         "{cause}"
     );
     uneven.broken = None;
@@ -486,7 +486,7 @@ fn a_hold_that_exists_from_the_start_is_shown() {
     uneven.fill(40, &[1, 3, 5, 7], 10 * MIB);
     uneven.run(3 * DELAY_S);
     assert_eq!(uneven.status().unwrap().spread_points, 40);
-    assert!(uneven.waiting_for().contains("all backends"));
+    assert!(uneven.waiting_for().contains("all disks"));
     assert_eq!(uneven.jobs, 0);
 }
 

@@ -69,36 +69,36 @@ findings! {
     LocationDown {
         name: "LOCATION_DOWN",
         section: Storage,
-        meaning: "No backend of a location answers. Data stays readable within the loss budget, and new data is stored \
+        meaning: "No disk of a location answers. Data stays readable within the loss budget, and new data is stored \
             below policy.",
         advice: "Start its agents (`systemctl start qsfs-agent`; otherwise the container, or `qsfs agent serve`); \
-            repairs follow automatically. By default, its shards are rebuilt elsewhere after three days, unless `qsfs \
-            heal away LOCATION 7d` announces that it will return. If only a system disk is lost, follow \"Reinstall a \
-            machine\" in the manual, and the machine takes its disks back. If the disks are gone for good, run `qsfs \
-            backend retire` for their backends.",
+            repairs follow automatically. By default, a repair puts its shards elsewhere after three days, unless \
+            `qsfs heal away LOCATION 7d` announces that it will return. If only a system disk is lost, follow \
+            \"Reinstall a machine\" in the manual, and the machine takes its disks back. If the disks are gone for \
+            good, run `qsfs backend retire` for each.",
     }
     NodeDown {
         name: "NODE_DOWN",
         section: Storage,
-        meaning: "No backend of one node answers.",
+        meaning: "No disk of one node answers.",
         advice: "Start its agent (`systemctl start qsfs-agent`; otherwise the container, or `qsfs agent serve`). After \
-            `--lost-after`, its shards are rebuilt elsewhere, unless `qsfs heal away LOCATION/NODE 7d` announces that \
-            it will return. If only its system disk is lost, follow \"Reinstall a machine\" in the manual, and it \
-            takes its disks back. If the disks are gone for good, run `qsfs backend retire` for their backends.",
+            `--lost-after`, a repair puts its shards elsewhere, unless `qsfs heal away LOCATION/NODE 7d` announces \
+            that it will return. If only its system disk is lost, follow \"Reinstall a machine\" in the manual, and it \
+            takes its disks back. If the disks are gone for good, run `qsfs backend retire` for each.",
     }
     BackendDown {
         name: "BACKEND_DOWN",
         section: Storage,
-        meaning: "A backend does not answer, or its disk fails.",
-        advice: "Mount or repair the disk; the agent uses it again within a minute. For a dead disk, run `qsfs backend \
-            replace`, or `qsfs backend give-up` to rebuild its shards now. The finding stays until the backend returns \
-            or is retired (`qsfs backend retire`).",
+        meaning: "A disk fails, or a disk or an attached 0-db does not answer.",
+        advice: "Mount or fix the disk; the agent uses it again within a minute. For a dead disk, run `qsfs backend \
+            replace`, or `qsfs backend give-up` to repair its shards now. The finding stays until the disk returns or \
+            is retired (`qsfs backend retire`).",
     }
     DrainBlocked {
         name: "DRAIN_BLOCKED",
         section: Storage,
-        meaning: "A draining backend holds the tail of a volume whose writer is gone, possibly the only copy of its \
-            last changes.",
+        meaning: "A draining disk holds the tail of a volume whose writer is gone, possibly the only copy of its last \
+            changes.",
         advice: "Mount the volume for writing, on another machine with `--takeover`. If no copy of the tail can be \
             read, `--discard-tail` gives these changes up. If the volume was removed, undelete it first, or delete it \
             for good with `qsfs volume rm ID --now`.",
@@ -106,8 +106,8 @@ findings! {
     AgentUnreachable {
         name: "AGENT_UNREACHABLE",
         section: Storage,
-        meaning: "An agent sends heartbeats, but other agents cannot connect to it. If metad cannot either, its \
-            backends count as down.",
+        meaning: "An agent sends heartbeats, but other agents cannot connect to it. If metad cannot either, its disks \
+            count as down.",
         advice: "Open the port in the firewall, or correct the address on the agent's machine: `qsfs agent set-address \
             HOST:PORT --apply`.",
     }
@@ -115,7 +115,7 @@ findings! {
         name: "AGENT_CLOCK",
         section: Storage,
         meaning: "The clock of an agent differs from the cluster's by more than 30 seconds. If it is so wrong that the \
-            agent refuses certificates, its backends count as down.",
+            agent refuses certificates, its disks count as down.",
         advice: "Compare `date` on that machine and on the metadata nodes, and let NTP correct the wrong clock \
             (`timedatectl set-ntp true`). A running agent then returns by itself.",
     }
@@ -139,7 +139,7 @@ findings! {
     BackendFull {
         name: "BACKEND_FULL",
         section: Storage,
-        meaning: "A backend is full. New shards go to other backends.",
+        meaning: "A disk is full, or stores as much as it may. New shards go to other disks.",
         advice: "Add a disk (`qsfs backend attach`), or delete data.",
     }
     DiskNeeded {
@@ -167,20 +167,20 @@ findings! {
     DataUnreadable {
         name: "DATA_UNREADABLE",
         section: Data,
-        meaning: "Some datafiles have too few good shards to be read completely. The text says whether backends are \
-            only away, or shards are damaged.",
-        advice: "Bring backends back. `qsfs fsck VOLUME` names the affected files. With `--repair --from SOURCE` it \
-            heals them from a mirror or an old disk, and with `--accept-loss` it saves what is left of them. If a \
-            location is lost for good, \
-            `qsfs takeover --state safe` continues from the newest state that the others have. If the metadata was \
-            restored from before a change of the policy, `qsfs recover --from-backends` finds the newer shards.",
+        meaning: "Some datafiles have too few good shards to be read completely. The text says whether disks are only \
+            away, or shards are damaged.",
+        advice: "Bring disks back. `qsfs fsck VOLUME` names the affected files. With `--repair --from SOURCE` it \
+            repairs them from a mirror or an old disk, and with `--accept-loss` it saves what is left of them. If a \
+            location is lost for good, `qsfs takeover --state safe` continues from the newest state that the others \
+            have. If the metadata was restored from before a change of the policy, `qsfs recover --from-backends` \
+            finds the newer shards.",
     }
     AtRiskAge {
         name: "AT_RISK_AGE",
         section: Data,
         meaning: "A push is five minutes overdue. The data exists only on the client and in the tail.",
         advice: "If the text shows a rate, keep your other copy until the upload has ended. Otherwise check the \
-            client's log and the backends. `qsfs sync DIR --allow-degraded` pushes now.",
+            client's log and the disks. `qsfs sync DIR --allow-degraded` pushes now.",
     }
     TailBehind {
         name: "TAIL_BEHIND",
@@ -188,7 +188,7 @@ findings! {
         meaning: "Changes have been only on the writer's machine for more than five seconds, and would be lost with \
             it.",
         advice: "If this outlasts a burst of writes, check the agents and the connection, or raise `--tail-rate`. A \
-            backend needs 1 GiB of free disk space to take a tail.",
+            disk needs 1 GiB of free space to take a tail.",
     }
     FsyncDegraded {
         name: "FSYNC_DEGRADED",
@@ -271,10 +271,9 @@ findings! {
     BackupNotStored {
         name: "BACKUP_NOT_STORED",
         section: Metadata,
-        meaning: "For ten minutes, the leader could not store the cluster's label or a metadata backup on the \
-            backends.",
-        advice: "Bring backends back, make room, or upgrade the agents. Check that the metadata nodes reach the \
-            agents.",
+        meaning: "For ten minutes, the leader could not store the cluster's label or a metadata backup on the data \
+            disks.",
+        advice: "Bring disks back, make room, or upgrade the agents. Check that the metadata nodes reach the agents.",
     }
     KitCannotRecover {
         name: "KIT_CANNOT_RECOVER",
@@ -289,7 +288,7 @@ findings! {
         name: "PUSH_BLOCKED",
         section: Data,
         meaning: "The writer cannot push, or file contents or journal operations are missing.",
-        advice: "Do what the text says. Usually backends or metadata nodes are missing.",
+        advice: "Do what the text says. Usually disks or metadata nodes are missing.",
     }
     ClientDiskFull {
         name: "CLIENT_DISK_FULL",
@@ -317,22 +316,21 @@ findings! {
     ShardsBad {
         name: "SHARDS_BAD",
         section: Storage,
-        meaning: "Missing or corrupt shards were found, and are being rebuilt.",
-        advice: "A few need no action. If one backend has many, its disk is failing: run `qsfs backend drain ID \
-            --apply`.",
+        meaning: "Missing or corrupt shards were found, and are being repaired.",
+        advice: "A few need no action. If one disk has many, it is failing: run `qsfs backend drain ID --apply`.",
     }
     StillCounting {
         name: "STILL_COUNTING",
         section: Data,
-        meaning: "After an election or a change of backends, the leader is still scanning the records. The counts \
-            shown are minimums.",
+        meaning: "After an election or a change of disks, the leader is still scanning the records. The counts shown \
+            are minimums.",
         advice: "Wait. Millions of records take some ten seconds.",
     }
     ResilverWaiting {
         name: "RESILVER_WAITING",
         section: Storage,
-        meaning: "Shards cannot be rebuilt yet.",
-        advice: "Provide what the text names, usually backends with room at the right location.",
+        meaning: "Shards cannot be repaired yet.",
+        advice: "Provide what the text names, usually disks with room at the right location.",
     }
     HealPaused {
         name: "HEAL_PAUSED",
@@ -376,7 +374,8 @@ findings! {
         meaning: "A former writer, or the home that has lost a takeover, has changes that the volume may lack.",
         advice: "If nobody has written the volume since, mount it on that machine again. Otherwise run `qsfs cache \
             export --state-dir DIR --to TARGET` there, and then `qsfs cache discard --state-dir DIR --apply`. Changes \
-            that are on the backends can be exported with the kit on any machine. See \"Stranded data\" in the manual.",
+            that are on the cluster's disks can be exported with the kit on any machine. See \"Stranded data\" in the \
+            manual.",
     }
     MetadRenewing {
         name: "METAD_RENEWING",
@@ -446,7 +445,7 @@ findings! {
             sixth of its lifetime, whichever is less (critical: 3 days or a 24th). Nobody can connect to it then.",
         advice: "Check its log, and run `qsfs certificate renew --data DIR` on its machine, where DIR is usually \
             `/var/lib/qsfs/metad` or `/var/lib/qsfs/agent`. If an agent's certificate has expired, add `--token-file \
-            FILE` with a token from `qsfs token create --role agent`; its backends are not affected.",
+            FILE` with a token from `qsfs token create --role agent`; its disks are not affected.",
     }
     AuthorityExpires {
         name: "AUTHORITY_EXPIRES",
@@ -482,15 +481,15 @@ findings! {
     SearchingDisks {
         name: "SEARCHING_DISKS",
         section: Data,
-        meaning: "After a takeover, each backend is searched once for changes that the volume lacks. Until then, its \
-            home frees no space of older files.",
+        meaning: "After a takeover, each disk is searched once for changes that the volume lacks. Until then, its home \
+            frees no space of older files.",
         advice: "Wait. If the finding stays for hours, check in the log of the leader that it reaches that agent.",
     }
     DiskErrors {
         name: "DISK_ERRORS",
         section: Storage,
-        meaning: "The disk of a backend has failed reads or writes on three or more occasions within 30 days. Rebuilds \
-            prefer other disks.",
+        meaning: "A disk has failed reads or writes on three or more occasions within 30 days. Repairs prefer other \
+            disks.",
         advice: "Check `dmesg`, `smartctl -a`, the cable and the power supply on the machine that the text names. \
             Replace the disk with `qsfs backend replace`. If the cause was another, restart the agent to end the \
             finding.",
@@ -498,8 +497,8 @@ findings! {
     DiskSlow {
         name: "DISK_SLOW",
         section: Storage,
-        meaning: "For half an hour of work, the disk of a backend has needed at least half a second for most requests, \
-            and ten times as long as its neighbours. Pushes and repairs wait for it.",
+        meaning: "For half an hour of work, a disk has needed at least half a second for most requests, and ten times \
+            as long as its neighbours. Pushes and repairs wait for it.",
         advice: "Check `dmesg` and `smartctl -a` on the machine that the text names, and whether another program keeps \
             the disk busy. Replace it with `qsfs backend replace`. The finding ends after some minutes of faster work.",
     }
