@@ -194,8 +194,8 @@ impl Directory for Service {
                 "run `qsfs certificate renew --authority DATA` on the machine of a metadata node"
             }
             _ => {
-                "ask an admin for a new kit, and run `qsfs join --kit FILE`; on a server or a machine that was set up \
-                  by hand, ask for a token, and run `qsfs client join`"
+                "ask an admin for a new kit, and run `qsfs join --kit FILE`; a client that has joined with a token \
+                  needs a new token for `qsfs client join`"
             }
         };
         Err(MetadError::Denied(format!("the certificate {name} was fenced; {advice}")).into())
