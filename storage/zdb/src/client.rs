@@ -156,7 +156,7 @@ pub enum ClientError {
         text: String,
     },
     /// The server has the key, but the value fails its checksum.
-    #[error("backend {endpoint} has corrupt data for this key: {text}")]
+    #[error("backend {endpoint} has corrupt data for this key")]
     Corrupt {
         /// Address of the backend with the corrupt value.
         endpoint: String,

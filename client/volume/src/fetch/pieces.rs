@@ -224,7 +224,10 @@ impl Fetcher {
                 self.backends.note_ok(backend);
                 return Err(PieceFailure::Missing);
             }
-            Err(ClientError::Corrupt { text, .. }) => return Err(PieceFailure::Corrupt(text)),
+            Err(ClientError::Corrupt { .. }) => {
+                let why = "its disk does not return the bytes that were stored";
+                return Err(PieceFailure::Corrupt(why.to_owned()));
+            }
             Err(error) => {
                 tracing::debug!(piece = piece.piece, elapsed = ?begun.elapsed(), %error, "piece cannot be read");
                 self.backends.note_failed(backend);
