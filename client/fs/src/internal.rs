@@ -1,8 +1,10 @@
 //! What the other crates of QSFS need from this one. It is not offered to other programs, and may change at any time.
 
 pub use crate::filesystem::lost::LOST_XATTR;
-pub use crate::filesystem::objects::{OBJECT_XATTR, SETTER_XATTR, UMASK_XATTR};
-pub use crate::local_file::{ACCESS_ACL, DEFAULT_ACL, Lacking, LocalAttributes, LocalFile, Xattrs};
+pub use crate::filesystem::objects::{OBJECT_XATTR, SETTER_XATTR, UMASK_XATTR, is_listed};
+pub use crate::local_file::{
+    ACCESS_ACL, DEFAULT_ACL, Lacking, LocalAttributes, LocalFile, Xattrs, local_xattrs,
+};
 pub use crate::memtables::make_room_in_memtable;
 pub use crate::namespace::extents::LOST_DATAFILE;
 pub use crate::namespace::feed::{FeedPosition, KnownPaths, PathEvent, PositionError};

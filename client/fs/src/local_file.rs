@@ -113,6 +113,25 @@ const fn mode_for_other_group(mode: u32) -> u32 {
     mode & !0o077 | common << 3 | common
 }
 
+/// Returns the extended attributes of a local file. A symlink is not followed.
+pub fn local_xattrs(path: &Path) -> Result<Xattrs, Errno> {
+    // The kernel limits a list of names, and each value, to this size.
+    let mut list = vec![0; 64 << 10];
+    let mut value = list.clone();
+    let bytes = match rustix::fs::llistxattr(path, &mut list[..]) {
+        Err(Errno::NOTSUP) => 0,
+        listed => listed?,
+    };
+    let names = list[..bytes]
+        .split(|byte| *byte == 0)
+        .filter(|name| !name.is_empty());
+    let with_value = |name: &[u8]| {
+        let bytes = rustix::fs::lgetxattr(path, name, &mut value[..])?;
+        Ok((name.to_vec(), value[..bytes].to_vec()))
+    };
+    names.map(with_value).collect()
+}
+
 impl LocalFile<'_> {
     /// Sets all attributes as far as that is possible, and removes inherited ACLs. Returns what is lacking, and why.
     pub fn restore(self, wanted: &LocalAttributes) -> Vec<(Lacking, Errno)> {

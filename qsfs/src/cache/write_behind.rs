@@ -2,16 +2,17 @@
 
 use crate::units;
 use anyhow::Context as _;
-use qsfs_fs::internal::{LocalAttributes, LocalFile};
+use qsfs_fs::internal::{LocalAttributes, LocalFile, local_xattrs};
 use qsfs_volume::internal::{
     INCOMPLETE_SUFFIX, export_queue, note_tree_exported, queue_bytes, queue_dir, stranded_trees,
     unexported_trees,
 };
 use qsfs_volume::store::layout::StateDir;
+use std::collections::HashMap;
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::ffi::OsStrExt as _;
-use std::os::unix::fs::symlink;
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, symlink};
 use std::path::{Path, PathBuf};
 
 /// Says where the stranded work of write-behind is; `None` if there is none.
@@ -87,8 +88,13 @@ pub(super) fn export(
         let copying = || format!("copying {} to {}", tree.display(), copy.display());
         // A directory gets its name only when it is complete, so the same command continues.
         if !copy.exists() {
-            let unfinished = tempfile::tempdir_in(target).with_context(copying)?;
-            copy_tree(&tree, &unfinished.path().join("tree")).with_context(copying)?;
+            // The files get their rights last, so the directory above them is private.
+            let unfinished = tempfile::Builder::new()
+                .permissions(fs::Permissions::from_mode(0o700))
+                .tempdir_in(target)
+                .with_context(copying)?;
+            copy_tree(&tree, &unfinished.path().join("tree"), &mut HashMap::new())
+                .with_context(copying)?;
             fs::rename(unfinished.path().join("tree"), &copy).with_context(copying)?;
             File::open(target)
                 .and_then(|target| target.sync_all())
@@ -112,7 +118,8 @@ pub(super) fn export(
 }
 
 /// Copies like `cp -a`, and syncs the copies. Owners are kept as far as this user may.
-fn copy_tree(from: &Path, to: &Path) -> io::Result<()> {
+/// `linked` has the first copy of each file with several names, by its inode number.
+fn copy_tree(from: &Path, to: &Path, linked: &mut HashMap<u64, PathBuf>) -> io::Result<()> {
     let found = fs::symlink_metadata(from)?;
     if found.is_symlink() {
         return symlink(fs::read_link(from)?, to);
@@ -121,15 +128,53 @@ fn copy_tree(from: &Path, to: &Path) -> io::Result<()> {
         fs::create_dir(to)?;
         for entry in fs::read_dir(from)? {
             let name = entry?.file_name();
-            copy_tree(&from.join(&name), &to.join(&name))?;
+            copy_tree(&from.join(&name), &to.join(&name), linked)?;
         }
         File::open(to)?
     } else {
+        // A filesystem without hard links gets a copy for each name.
+        if linked
+            .get(&found.ino())
+            .is_some_and(|first| fs::hard_link(first, to).is_ok())
+        {
+            return Ok(());
+        }
+        if found.nlink() > 1 {
+            linked.insert(found.ino(), to.to_owned());
+        }
         let mut copy = File::create_new(to)?;
         io::copy(&mut File::open(from)?, &mut copy)?;
         copy
     };
     // The target may be a filesystem that keeps neither owners nor modes.
-    LocalFile::At(to).restore(&LocalAttributes::like(&found, Vec::new()));
+    LocalFile::At(to).restore(&LocalAttributes::like(&found, local_xattrs(from)?));
     copy.sync_all()
+}
+
+#[cfg(test)]
+mod tests {
+    #![expect(clippy::unwrap_used, reason = "tests")]
+
+    use super::*;
+    use qsfs_jepsen_tests::dev_cluster::shell;
+
+    /// An export split hard links. It also dropped an ACL, whose mask then gave the whole group access.
+    #[test]
+    fn a_copy_keeps_hard_links_acls_and_attributes() {
+        let dir = tempfile::tempdir().unwrap();
+        let base = dir.path();
+        shell(
+            base,
+            "mkdir -p from/below; echo text > from/file; ln from/file from/below/link; chmod 600 from/file; \
+             setfacl -m u:4242:rw from/file; setfattr -n user.tag -v red from/file",
+        );
+        copy_tree(&base.join("from"), &base.join("to"), &mut HashMap::new()).unwrap();
+        let describe = |tree| {
+            shell(
+                &base.join(tree),
+                "stat -c '%h %a' below/link; getfacl -n file; getfattr -d file",
+            )
+        };
+        assert_eq!(describe("to"), describe("from"));
+    }
 }

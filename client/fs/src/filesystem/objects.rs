@@ -10,8 +10,9 @@ pub const SETTER_XATTR: &str = "trusted.qsfs.s3.set-by";
 /// Marks a directory that a gateway has made, with the umask that it has used.
 pub const UMASK_XATTR: &str = "trusted.qsfs.s3.umask";
 
-/// Programs that copy attributes would otherwise publish a bucket, or remove its settings.
-pub(super) fn is_listed(name: &[u8]) -> bool {
+/// Whether a mount lists this extended attribute. Programs that copy attributes would otherwise publish a bucket, or
+/// remove its settings.
+pub fn is_listed(name: &[u8]) -> bool {
     !name.starts_with(b"trusted.qsfs.s3.")
 }
 

@@ -1,4 +1,4 @@
-//! Writes the unsent work of a tree into a directory, as ordinary files with their modes and times.
+//! Writes the unsent work of a tree into a directory, as ordinary files with their rights, attributes and times.
 //!
 //! A file is made from the segments if they have all its operations. Otherwise it begins with the part that the volume
 //! has. If that is gone too, the file has holes, and its name ends with [`INCOMPLETE_SUFFIX`]. A file whose name is not
@@ -11,7 +11,8 @@ mod tests;
 use super::frames::Finding;
 use super::queue::{Queue, remove_dir};
 use names::TreeNames;
-use qsfs_fs::internal::{LocalAttributes, LocalFile};
+use qsfs_fs::filesystem::is_acl;
+use qsfs_fs::internal::{LocalAttributes, LocalFile, is_listed};
 use qsfs_fs::namespace::{Action, Attributes, Ino, Namespace, Operation, Time};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
@@ -80,6 +81,7 @@ struct Inode {
     atime: Option<Time>,
     mtime: Option<Time>,
     target: Vec<u8>,
+    xattrs: BTreeMap<Vec<u8>, Vec<u8>>,
     base: Base,
     /// The positions of its first and its last operation.
     span: Option<(u64, u64)>,
@@ -109,11 +111,15 @@ impl Inode {
         if self.kind() == libc::S_IFDIR {
             mode |= 0o700;
         }
+        // Other attributes can grant privileges, as the set-id bits do.
+        let is_harmless = |name: &[u8]| is_acl(name) || name.starts_with(b"user.");
+        let mut xattrs = Vec::from_iter(self.xattrs.clone());
+        xattrs.retain(|(name, _)| is_listed(name) && (may_set_ids || is_harmless(name)));
         LocalFile::At(path).restore(&LocalAttributes {
             mode,
             uid: self.owner.0,
             gid: self.owner.1,
-            xattrs: Vec::new(),
+            xattrs,
             times: self.mtime.map(|mtime| (self.atime.unwrap_or(mtime), mtime)),
         });
     }
@@ -216,6 +222,10 @@ impl TreeExport {
                 (inode.atime, inode.mtime) = (Some(found.atime), Some(found.mtime));
                 let target = replica.target(*ino).map_err(io::Error::other)?;
                 inode.target = target.unwrap_or_default();
+                for name in replica.xattrs(*ino).map_err(io::Error::other)? {
+                    let value = replica.xattr(*ino, &name).map_err(io::Error::other)?;
+                    inode.xattrs.extend(value.map(|value| (name, value)));
+                }
             }
         }
         for (_, operation) in &self.history.operations {
@@ -452,6 +462,18 @@ fn replay_attributes(inodes: &mut BTreeMap<Ino, Inode>, action: &Action, time: T
             inode.owner = (uid.or(inode.owner.0), gid.or(inode.owner.1));
             inode.atime = atime.or(inode.atime);
             inode.mtime = mtime.or(size.map(|_| time)).or(inode.mtime);
+        }
+        Action::SetXattr {
+            ino, name, value, ..
+        } => {
+            inodes
+                .entry(*ino)
+                .or_default()
+                .xattrs
+                .insert(name.clone(), value.clone());
+        }
+        Action::RemoveXattr { ino, name } => {
+            drop(inodes.entry(*ino).or_default().xattrs.remove(name))
         }
         Action::Rename {
             parent, new_parent, ..

@@ -12,7 +12,8 @@ use crate::mount::{Result, SharedMount, Subject};
 use crate::protocol::Call;
 use qsfs_fs::filesystem::{Caller, FileSystem, FileSystemOptions};
 use qsfs_fs::internal::OwnedTree;
-use qsfs_fs::namespace::{Action, Ino, Namespace, Operation};
+use qsfs_fs::internal::{ACCESS_ACL, DEFAULT_ACL};
+use qsfs_fs::namespace::{Action, Ino, Namespace, Operation, XattrMode};
 use std::collections::BTreeSet;
 use std::error::Error;
 use std::sync::Arc;
@@ -91,9 +92,20 @@ impl SharedMount {
             rdev: file.rdev,
             target: replica.namespace().target(root)?.unwrap_or_default(),
         };
+        let mut creation = Operation::new(0, file.btime, creation);
+        // An export without the volume needs the inherited ACLs, because the mode alone would open the root to its group.
+        for name in [ACCESS_ACL, DEFAULT_ACL] {
+            let value = replica.namespace().xattr(root, name)?;
+            creation.also.extend(value.map(|value| Action::SetXattr {
+                ino: root,
+                name: name.to_vec(),
+                value,
+                mode: XattrMode::Any,
+            }));
+        }
         let queue = self.write_behind.state.lock().queue.clone();
         let queue = queue.ok_or("the queue has been closed")?;
-        queue.note_root(root, &Operation::new(0, file.btime, creation))?;
+        queue.note_root(root, &creation)?;
         Ok(Tree {
             stage: Stage::Active,
             name,

@@ -2,7 +2,8 @@
 
 use super::*;
 use crate::mount::write_behind::frames::QueueWriter;
-use qsfs_fs::namespace::{MountId, RenameMode};
+use qsfs_fs::internal::{ACCESS_ACL, DEFAULT_ACL, local_xattrs};
+use qsfs_fs::namespace::{MountId, RenameMode, XattrMode};
 use qsfs_fs::store_api::Store;
 use std::os::unix::fs::MetadataExt;
 
@@ -123,6 +124,71 @@ fn a_changed_file_has_all_its_bytes_and_its_mode_and_time() {
         let found = fs::metadata(tree.scratch.path().join("out").join(path)).unwrap();
         assert_eq!((found.mode() & 0o7777, found.mtime()), (mode, TIME.seconds));
     }
+}
+
+/// The ACL was dropped, so its mask in the mode opened the file to its whole group.
+#[test]
+fn a_file_keeps_its_acl_and_its_attributes() {
+    // The owner and the user 4242 may read and write, and the group may not. The mask allows reading.
+    let entries = [
+        (1_u16, 6_u16, u32::MAX),
+        (2, 6, 4_242),
+        (4, 0, u32::MAX),
+        (16, 4, u32::MAX),
+        (32, 0, u32::MAX),
+    ];
+    let mut acl = 2_u32.to_le_bytes().to_vec();
+    for (tag, rights, id) in entries {
+        acl.extend(
+            [
+                &tag.to_le_bytes()[..],
+                &rights.to_le_bytes(),
+                &id.to_le_bytes(),
+            ]
+            .concat(),
+        );
+    }
+    let set = |ino, name: &[u8], value: &[u8]| Action::SetXattr {
+        ino,
+        name: name.into(),
+        value: value.into(),
+        mode: XattrMode::Any,
+    };
+    let tree = Tree::new();
+    let mut root = Operation::new(
+        1,
+        TIME,
+        creation(Ino::ROOT, "tree", ROOT, libc::S_IFDIR | 0o740),
+    );
+    root.also.push(set(ROOT, DEFAULT_ACL, &acl));
+    tree.queue.note_root(ROOT, &root).unwrap();
+    let ino = tree.create("file", 3, b"text");
+    for (name, value) in [
+        (ACCESS_ACL, &acl[..]),
+        (b"user.kept", b"1"),
+        (b"user.gone", b"2"),
+    ] {
+        tree.append(set(ino, name, value));
+    }
+    tree.append(Action::RemoveXattr {
+        ino,
+        name: "user.gone".into(),
+    });
+    assert_eq!(tree.files(tree.export(0)), ["tree/file=text"]);
+    let xattrs = |path: &str| {
+        let mut found = local_xattrs(&tree.scratch.path().join("out").join(path)).unwrap();
+        found.retain(|(name, _)| !name.starts_with(b"security."));
+        found.sort();
+        found
+    };
+    assert_eq!(
+        xattrs("tree/file"),
+        [
+            (ACCESS_ACL.into(), acl.clone()),
+            ("user.kept".into(), "1".into())
+        ]
+    );
+    assert_eq!(xattrs("tree"), [(DEFAULT_ACL.into(), acl)]);
 }
 
 #[test]
