@@ -19,6 +19,19 @@ const QUEUE_WAIT_MAX: Duration = Duration::from_secs(10);
 const RECALL_WAIT_MAX: Duration = Duration::from_secs(1);
 /// The most inode numbers that a new directory gets because its owner has been busy.
 const MORE_INODES_MAX: u32 = 4096;
+/// A queued operation is dated back by at most this, so that no lifecycle rule takes a late file for an old one.
+const LATE_SECONDS_MAX: i64 = 24 * 3_600;
+
+/// Returns the time that the volume gives to an operation which its owner has queued at `queued`.
+fn date_of(queued: Time, now: Time) -> Time {
+    match queued.seconds < now.seconds - LATE_SECONDS_MAX {
+        true => Time {
+            seconds: now.seconds - LATE_SECONDS_MAX,
+            ..now
+        },
+        false => queued,
+    }
+}
 
 /// Returns the inode whose contents or attributes an action changes.
 const fn changed_file(action: &Action) -> Option<Ino> {
@@ -113,6 +126,7 @@ impl Leader {
                 .and_then(|data| data.extents.get(queued.skipped_parts + part).cloned())
                 .ok_or(FsError::Invalid("the data is not staged")),
         };
+        let now = Time::for_files(filesystem.store().clock());
         let mut parts = 0;
         for operation in &queued.operations {
             let (root, part) = (operation.root, parts);
@@ -124,8 +138,10 @@ impl Leader {
             if !operation.actions.is_empty() && owner != Some(OwnedTree { root, mount }) {
                 return Ok(Answer::Lost(Some(root)));
             }
-            let executed =
-                filesystem.execute_queued((mount, operation.position), operation.time, || {
+            let executed = filesystem.execute_queued(
+                (mount, operation.position),
+                date_of(operation.time, now),
+                || {
                     let mut actions = operation.actions.clone();
                     // A file without a name is removed once its owner has closed it or has expired.
                     if let Some(ino) = actions.first().and_then(changed_file)
@@ -139,7 +155,8 @@ impl Leader {
                         *extents = extents_of(part)?;
                     }
                     Ok(actions)
-                });
+                },
+            );
             match executed {
                 Err(FsError::Apply(error)) if !matches!(error, ApplyError::Table(_)) => {
                     tracing::error!(%error, root = root.0, "a queued operation does not fit its tree");
@@ -203,6 +220,29 @@ impl Leader {
             if timeout_at(deadline, changed).await.is_err() {
                 return self.owned(first.root);
             }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A queue that was sent 40 days late expired at once under a lifecycle rule of 30 days.
+    #[test]
+    fn late_work_is_dated_back_by_at_most_a_day() {
+        let hours = |hours: i64| Time {
+            seconds: hours * 3_600,
+            nanos: 0,
+        };
+        for (queued, dated) in [
+            (1_001, 1_001),
+            (999, 999),
+            (976, 976),
+            (975, 976),
+            (40, 976),
+        ] {
+            assert_eq!(date_of(hours(queued), hours(1_000)), hours(dated));
         }
     }
 }
