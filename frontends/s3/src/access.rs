@@ -15,8 +15,6 @@ use s3s::{S3Error, S3Result, s3_error};
 /// Attributes of a bucket's directory. Only root can set such attributes through a mount.
 pub(crate) const PUBLIC_XATTR: &str = "trusted.qsfs.s3.public";
 pub(crate) const POLICY_XATTR: &str = "trusted.qsfs.s3.policy";
-/// An attribute of an object with the ACL `public-read`; see [`ObjectPlace::public_mark`].
-pub(crate) const PUBLIC_OBJECT_XATTR: &str = "trusted.qsfs.s3.public-at";
 
 impl VerifiedRequest {
     pub(crate) fn opens(&self, bucket: &str) -> bool {
@@ -74,15 +72,6 @@ impl ObjectStore {
         let allow =
             |rule: &str| (rule.is_empty() || rule == rule_of_policy(&text)).then(|| text.clone());
         self.allowed(subject_of(bucket, POLICY_XATTR), allow).await
-    }
-
-    /// Whether the object has the ACL `public-read`.
-    pub(crate) async fn is_public_object(
-        &self,
-        place: &ObjectPlace,
-        object: &StoredObject,
-    ) -> S3Result<bool> {
-        Ok(self.xattr(object.file.ino, PUBLIC_OBJECT_XATTR).await? == Some(place.public_mark()))
     }
 
     /// A policy names its bucket, so it allows nothing once a mount has renamed the directory.

@@ -34,6 +34,8 @@ pub(crate) struct RememberedRules {
     by_subject: Mutex<HashMap<String, RememberedRule>>,
     /// Requests ask one at a time and share the answers, so that anonymous clients cannot flood metad.
     asking: tokio::sync::Mutex<()>,
+    /// Held while an object is hidden, so that the times of hidings are noted in their order.
+    pub(crate) hiding: tokio::sync::Mutex<()>,
 }
 
 /// Names a setting of a bucket. The name outlasts a rename, and no bucket gets it again after a rollback.

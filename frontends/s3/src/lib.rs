@@ -27,6 +27,7 @@ mod lifecycle;
 mod listing;
 mod metadata;
 mod protocol;
+mod public_objects;
 mod request;
 mod request_body;
 mod server;

@@ -9,15 +9,13 @@ mod receive;
 mod tests;
 pub(crate) mod uploads;
 
-use crate::access::PUBLIC_OBJECT_XATTR;
 use crate::access_rules::RememberedRules;
 use crate::conditions::Conditions;
 use crate::error::from_volume;
 use crate::key::ObjectPath;
 use crate::listing::{self, ListQuery};
-use crate::metadata::{
-    ObjectMetadata, ObjectSettings, StoredObject, TAGS_XATTR, TextMap, read_xattr, xattr,
-};
+use crate::metadata::{ObjectMetadata, StoredObject, TAGS_XATTR, TextMap, read_xattr, xattr};
+use crate::public_objects::PUBLIC_OBJECT_XATTR;
 use contents::NewContents;
 use parking_lot::Mutex;
 use qsfs_fs::filesystem::{
@@ -96,7 +94,7 @@ pub(crate) fn no_such_bucket() -> S3Error {
     )
 }
 
-fn keeps_changing() -> S3Error {
+pub(crate) fn keeps_changing() -> S3Error {
     s3_error!(
         ConditionalRequestConflict,
         "Other requests keep changing the object. Repeat the request."
@@ -329,13 +327,14 @@ impl<V: VolumeCalls> ObjectStore<V> {
         }))
     }
 
-    /// Gives complete contents their name and their metadata, whose time is set here.
+    /// Gives complete contents their name and their metadata, whose time is set here. With a `mark`, the object is
+    /// public.
     pub(crate) async fn put(
         &self,
         place: &ObjectPlace,
         contents: &NewContents<V>,
         metadata: &mut ObjectMetadata,
-        ObjectSettings { tags, is_public }: &ObjectSettings,
+        (tags, mark): (&TextMap, Option<String>),
         conditions: &Conditions,
     ) -> S3Result {
         let contents = match place.path.is_directory {
@@ -353,8 +352,7 @@ impl<V: VolumeCalls> ObjectStore<V> {
         // A directory is not replaced, so its former settings must be overwritten.
         let is_kept = place.path.is_directory;
         xattrs.extend((!tags.is_empty() || is_kept).then(|| xattr(TAGS_XATTR, tags)));
-        let mark = is_public.then(|| place.public_mark());
-        xattrs.extend((*is_public || is_kept).then(|| xattr(PUBLIC_OBJECT_XATTR, &mark)));
+        xattrs.extend((mark.is_some() || is_kept).then(|| xattr(PUBLIC_OBJECT_XATTR, &mark)));
         for _ in 0..ATTEMPTS_MAX {
             let put = PutPath {
                 target: place.target(self.check(place, conditions).await?),

@@ -61,6 +61,31 @@ fn assert_hidden_from_readers(cluster: &DevCluster, key: &S3Credentials) {
     assert!(matches!(rules, Err(MetadError::Denied(_))), "{rules:?}");
 }
 
+/// Returns the number of a retained state that has all that was pushed.
+fn wait_until_retained(cluster: &DevCluster) -> u64 {
+    let kit = RecoveryKit::load(&cluster.data().join("volume.kit")).unwrap();
+    let metad = kit
+        .context()
+        .client(ClientId::random(&mut rand::rng()))
+        .unwrap();
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let head = runtime
+        .block_on(metad.volume_by_id(kit.volume_id))
+        .unwrap()
+        .head
+        .datafile;
+    let state = wait_for("a retained state", || {
+        let newest = runtime
+            .block_on(metad.history(kit.volume_id))
+            .unwrap()
+            .pop();
+        newest
+            .filter(|state| state.head.datafile >= head)
+            .ok_or("there is none")
+    });
+    state.number
+}
+
 #[test]
 fn readers_learn_no_secret_and_no_ended_access_comes_back() {
     let Some(cluster) =
@@ -90,13 +115,20 @@ fn readers_learn_no_secret_and_no_ended_access_comes_back() {
         owner.put(&format!("{bucket}/object"), b"text").ok();
     }
     owner.put("by-policy?policy", POLICY).ok();
+    let public_read = [("x-amz-acl", "public-read")];
+    owner.request("PUT", "by-object", &[], &[]).ok();
+    for object in ["by-object/object", "by-object/other"] {
+        owner.request("PUT", object, &public_read, b"text").ok();
+    }
+    let is_public = |gateway: &GatewayProcess, object: &str| {
+        let url = format!("{}/{object}", gateway.url);
+        tool(cluster.base(), "curl", &["-s", "--noproxy", "*", &url]).stdout == "text"
+    };
     let accesses = |gateway: &GatewayProcess| {
         let keys = [&kept, &removed, &released]
             .map(|key| gateway.client(key).get("by-policy").status == 200);
-        let buckets = ["public", "by-acl", "by-policy"].map(|bucket| {
-            let url = format!("{}/{bucket}/object", gateway.url);
-            tool(cluster.base(), "curl", &["-s", "--noproxy", "*", &url]).stdout == "text"
-        });
+        let buckets = ["public", "by-acl", "by-policy"]
+            .map(|bucket| is_public(gateway, &format!("{bucket}/object")));
         [keys, buckets]
     };
     assert_eq!(accesses(&gateway), [[true; 3]; 2]);
@@ -106,26 +138,7 @@ fn readers_learn_no_secret_and_no_ended_access_comes_back() {
         .ok();
     cluster.run("snapshot create ~/mnt open").ok();
     cluster.sync();
-    let kit = RecoveryKit::load(&cluster.data().join("volume.kit")).unwrap();
-    let metad = kit
-        .context()
-        .client(ClientId::random(&mut rand::rng()))
-        .unwrap();
-    let runtime = tokio::runtime::Runtime::new().unwrap();
-    let head = runtime
-        .block_on(metad.volume_by_id(kit.volume_id))
-        .unwrap()
-        .head
-        .datafile;
-    let open_state = wait_for("a retained state", || {
-        let newest = runtime
-            .block_on(metad.history(kit.volume_id))
-            .unwrap()
-            .pop();
-        newest
-            .filter(|state| state.head.datafile >= head)
-            .ok_or("there is none")
-    });
+    let open_state = wait_until_retained(&cluster);
 
     for key in [&removed, &released] {
         gateway.key_command(&cluster, "rm", &[&key.id]).ok();
@@ -134,10 +147,20 @@ fn readers_learn_no_secret_and_no_ended_access_comes_back() {
         .request("PUT", "by-acl?acl", &[("x-amz-acl", "private")], &[])
         .ok();
     owner.delete("by-policy?policy").ok();
+    assert!(is_public(&gateway, "by-object/object"));
+    owner
+        .request(
+            "PUT",
+            "by-object/object?acl",
+            &[("x-amz-acl", "private")],
+            &[],
+        )
+        .ok();
+    assert!(!is_public(&gateway, "by-object/object") && is_public(&gateway, "by-object/other"));
     let ended = [[true, false, false]; 2];
     assert_eq!(accesses(&gateway), ended);
     cluster.run("umount ~/mnt").ok();
-    let rollback = format!("volume rollback dev {} --apply", open_state.number);
+    let rollback = format!("volume rollback dev {open_state} --apply");
     for command in [
         "snapshot restore dev open --kit ~/dev/volume.kit --apply",
         &rollback,
@@ -148,6 +171,15 @@ fn readers_learn_no_secret_and_no_ended_access_comes_back() {
         wait_for_success(command, || cluster.run(command));
         gateway = GatewayProcess::start(&cluster, "gateway", &[]);
         assert_eq!(accesses(&gateway), ended, "{command}");
+        assert!(!is_public(&gateway, "by-object/object"), "{command}");
+        gateway
+            .client(&kept)
+            .request("PUT", "by-object/other?acl", &public_read, &[])
+            .ok();
+        assert!(
+            !is_public(&gateway, "by-object/object") && is_public(&gateway, "by-object/other"),
+            "{command}"
+        );
         let listed = gateway.key_command(&cluster, "list", &[]).ok().stdout;
         assert_has(&listed, &[&kept.id]);
         assert_eq!(listed.lines().count(), 2, "{listed}");

@@ -2,10 +2,11 @@
 
 use super::unset::missing;
 use super::{OWNER, S3Answer, answer, done, owner, sent};
-use crate::access::{PUBLIC_OBJECT_XATTR, PUBLIC_XATTR};
+use crate::access::PUBLIC_XATTR;
 use crate::access_rules::PRIVATE;
 use crate::error::{custom, not_offered};
 use crate::metadata::{ObjectSettings, request_tags};
+use crate::public_objects::PUBLIC_OBJECT_XATTR;
 use crate::request::VerifiedRequest;
 use crate::store::ObjectStore;
 use http::StatusCode;
@@ -200,7 +201,11 @@ pub(super) async fn put_object_acl(
     let listed = request.input.access_control_policy.as_ref();
     if makes_public(store, place.root.ino, sent(&request), listed).await? {
         store
-            .set_xattr(&object.file, PUBLIC_OBJECT_XATTR, &place.public_mark())
+            .set_xattr(
+                &object.file,
+                PUBLIC_OBJECT_XATTR,
+                &store.new_mark(&place).await?,
+            )
             .await?;
     } else if sent(&request)
         .header("x-amz-acl")
@@ -211,9 +216,7 @@ pub(super) async fn put_object_acl(
             "private objects in a public bucket; make the bucket private",
         ));
     } else {
-        store
-            .remove_xattr(&object.file, PUBLIC_OBJECT_XATTR)
-            .await?;
+        store.hide(&place.root, &object).await?;
     }
     done()
 }

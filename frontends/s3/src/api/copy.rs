@@ -111,7 +111,7 @@ pub(super) async fn copy_object(
     let (contents, checksum) = share(store, &place, &source, 0..metadata.size, kind).await?;
     metadata.checksum = checksum.or(metadata.checksum);
     store
-        .put(
+        .put_object(
             &place,
             &contents,
             &mut metadata,

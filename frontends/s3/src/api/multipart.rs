@@ -204,7 +204,7 @@ async fn join_parts(
         })
         .await?;
     store
-        .put(
+        .put_object(
             place,
             &NewContents::Unnamed(joined),
             &mut metadata,

@@ -30,7 +30,7 @@ pub(super) async fn put_object(
     let (contents, mut metadata) = store.receive(&place, request, kind).await?;
     metadata.headers = headers;
     store
-        .put(&place, &contents, &mut metadata, &settings, &conditions)
+        .put_object(&place, &contents, &mut metadata, &settings, &conditions)
         .await?;
     let aging = AgingObject {
         key: &input.key,

@@ -68,7 +68,13 @@ impl Bucket {
         let (contents, mut metadata) = (NewContents::Unnamed(file), metadata_of(data));
         let always = Conditions::default();
         self.store
-            .put(&place, &contents, &mut metadata, &settings, &always)
+            .put(
+                &place,
+                &contents,
+                &mut metadata,
+                (&settings.tags, None),
+                &always,
+            )
             .await
             .unwrap();
         let (_, object) = self.store.object("bucket", key).await.unwrap();

@@ -213,7 +213,7 @@ impl<V: VolumeCalls> ObjectStore<V> {
             place,
             contents,
             part,
-            &ObjectSettings::default(),
+            (&TextMap::default(), None),
             &Conditions::default(),
         )
         .await
