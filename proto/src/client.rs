@@ -223,6 +223,18 @@ impl MetadClient {
         self
     }
 
+    /// Makes the client learn the addresses of the nodes with its reads. The caller saves them.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn following_members(self) -> Self {
+        self.shared
+            .nodes
+            .book
+            .follows_members
+            .store(true, Ordering::Relaxed);
+        self
+    }
+
     /// Makes the client learn the addresses of the nodes with its reads, and save them in these files.
     pub(crate) fn with_address_files(self, files: &AddressFiles) -> Self {
         if !files.is_empty() {

@@ -5,6 +5,7 @@
 
 use crate::addresses::{AddressFiles, LearnedAddresses, digest};
 use qsfs_zstor::id::ClusterId;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 use tokio::task::spawn_blocking;
@@ -18,6 +19,8 @@ const SAVE_AGAIN_AFTER: Duration = Duration::from_secs(60);
 pub(crate) struct AddressBook {
     cluster: ClusterId,
     pub(super) files: OnceLock<AddressFiles>,
+    /// Whether the caller saves the addresses itself.
+    pub(super) follows_members: AtomicBool,
     /// How the user can give a new address, for the error of a call that has reached no node.
     pub(super) advice: OnceLock<String>,
     state: Mutex<BookState>,
@@ -41,6 +44,7 @@ impl AddressBook {
         Arc::new(Self {
             cluster,
             files: OnceLock::new(),
+            follows_members: AtomicBool::new(false),
             advice: OnceLock::new(),
             state: Mutex::default(),
             turn: Arc::default(),
@@ -51,10 +55,10 @@ impl AddressBook {
         self.lock().learned.clone()
     }
 
-    /// The digest of the known members, if this client wants to hear of changes because it can save them.
+    /// The digest of the known members, if this client wants to hear of changes because they are saved.
     pub(super) fn wanted_digest(&self) -> Option<u64> {
-        let files = self.files.get();
-        files.map(|_| digest(self.lock().learned.members()))
+        let is_wanted = self.files.get().is_some() || self.follows_members.load(Ordering::Relaxed);
+        is_wanted.then(|| digest(self.lock().learned.members()))
     }
 
     /// Takes the members that a node has told, unless a node with a later state has told them before. Returns whether
