@@ -154,6 +154,10 @@ pub struct FollowerReport {
     pub accepts_handover: Option<bool>,
 }
 
+/// The problem of a follower that lacks the newest key. Released versions send this text, so it must not change.
+#[doc(hidden)]
+pub const KEY_WAS_ROTATED: &str = "the key was rotated; give this mount the new recovery kit";
+
 impl FollowerReport {
     /// Returns why the mount cannot follow or take over, or `None` if it can.
     pub fn problem(&self) -> Option<&str> {

@@ -200,7 +200,7 @@ findings! {
     FollowerBehind {
         name: "FOLLOWER_BEHIND",
         section: Data,
-        meaning: "A read-only mount or a standby is more than 30 seconds behind.",
+        meaning: "A read-only mount or a standby is more than 30 seconds behind, or lacks the newest key.",
         advice: "Check its connection to the agents, or mount it again.",
     }
     StandbyNotReady {
