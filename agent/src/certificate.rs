@@ -10,7 +10,7 @@ use qsfs_proto::api::Role;
 use qsfs_proto::client::MetadClient;
 use qsfs_proto::clock;
 use qsfs_proto::identity::{Identity, IdentityError};
-use qsfs_proto::internal::with_given_addresses;
+use qsfs_proto::internal::{JoinSettings, given_first, join_with};
 use qsfs_proto::join::Joiner;
 use qsfs_proto::renewal::{self, IdentityDir, IdentityStore, RenewalError};
 use qsfs_zstor::id::ClientId;
@@ -30,15 +30,24 @@ pub(crate) fn check(identity: &Identity) -> Result<(), AgentError> {
 /// Gets a new certificate for the agent of a data directory: with its present certificate, or with a join token if that
 /// has expired.
 pub async fn renew_certificate(data: &Path, token: Option<&str>) -> Result<Identity, AgentError> {
+    renew_certificate_with(data, token, &[]).await
+}
+
+/// [`renew_certificate`] that tries the `given` addresses of metad first.
+pub async fn renew_certificate_with(
+    data: &Path,
+    token: Option<&str>,
+    given: &[String],
+) -> Result<Identity, AgentError> {
     let config = AgentDir::read(data)?.ok_or_else(|| AgentError::NotJoined(data.to_owned()))?;
     let home = IdentityDir(AgentDir::identity_of(data));
     let current = Identity::load(&home.0)?;
     let renewed = match token {
-        Some(token) => join_again(data, &config, &current, token).await?,
+        Some(token) => join_again(data, &config, &current, token, given).await?,
         None => {
             check(&current)?;
             let own = ClientId::random(&mut os_rng());
-            let client = MetadClient::new(with_given_addresses(&config.metad), &current, own)?;
+            let client = MetadClient::new(given_first(given, &config.metad), &current, own)?;
             renewal::request(&client, &current).await?
         }
     };
@@ -50,6 +59,7 @@ async fn join_again(
     config: &AgentConfig,
     current: &Identity,
     token: &str,
+    given: &[String],
 ) -> Result<Identity, AgentError> {
     let token = parse_token(token)?;
     if token.cluster() != config.cluster {
@@ -65,7 +75,11 @@ async fn join_again(
         location: config.location.to_string(),
         address: String::new(),
     };
-    let (renewed, grant) = qsfs_proto::join::join(&token, joiner).await?;
+    let settings = JoinSettings {
+        given_addresses: given.to_vec(),
+        keys_file: None,
+    };
+    let (renewed, grant) = join_with(&token, joiner, &settings).await?;
     renewed
         .authority()
         .check_not_replaced_by(&current.authority())?;

@@ -23,6 +23,7 @@ use crate::{AgentError, AgentJoinOptions};
 use qsfs_proto::api::{Applied, Backend, Intent, Mutation, Role};
 use qsfs_proto::client::MetadClient;
 use qsfs_proto::identity::{CERT_FILE, Identity};
+use qsfs_proto::internal::{JoinSettings, given_first, join_with};
 use qsfs_proto::join::Joiner;
 use qsfs_proto::token::JoinToken;
 use qsfs_zdb::engine::{Engine, EngineOptions};
@@ -50,7 +51,9 @@ pub struct JoinedAgent {
 ///
 /// A directory that has been a backend of this cluster becomes that backend again.
 pub async fn join(options: AgentJoinOptions) -> Result<JoinedAgent, AgentError> {
-    begin_join(options, None).await?.finish()
+    begin_join(options, None, &JoinSettings::default())
+        .await?
+        .finish()
 }
 
 /// A join of which only the last step is missing. Until that step, the same command can repeat the join.
@@ -66,6 +69,7 @@ pub struct PendingJoin {
 pub async fn begin_join(
     options: AgentJoinOptions,
     delete_delay_s: Option<u32>,
+    settings: &JoinSettings,
 ) -> Result<PendingJoin, AgentError> {
     let token = parse_token(&options.token)?;
     let data = AgentDir::create(&options.data)?;
@@ -86,9 +90,9 @@ pub async fn begin_join(
         tracing::warn!("{warning}");
     }
     data.save(&config)?;
-    let identity = obtain_identity(&data, &token, &mut config).await?;
+    let identity = obtain_identity(&data, &token, settings, &mut config).await?;
     let client = MetadClient::new(
-        config.metad.clone(),
+        given_first(&settings.given_addresses, &config.metad),
         &identity,
         ClientId::random(&mut os_rng()),
     )?;
@@ -378,6 +382,7 @@ fn resume(
 async fn obtain_identity(
     data: &AgentDir,
     token: &JoinToken,
+    settings: &JoinSettings,
     config: &mut AgentConfig,
 ) -> Result<Identity, AgentError> {
     let dir = data.identity();
@@ -390,7 +395,7 @@ async fn obtain_identity(
         location: config.location.to_string(),
         address: config.endpoint.clone(),
     };
-    let (identity, grant) = qsfs_proto::join::join(token, joiner).await?;
+    let (identity, grant) = join_with(token, joiner, settings).await?;
     config.metad = grant.endpoints;
     identity.save(&dir)?;
     Ok(identity)

@@ -68,6 +68,15 @@ pub async fn serve(
     options: AgentServeOptions,
     shutdown: CancellationToken,
 ) -> Result<(), AgentError> {
+    serve_with(options, &[], shutdown).await
+}
+
+/// [`serve`] that tries the `given` addresses of metad first.
+pub async fn serve_with(
+    options: AgentServeOptions,
+    given: &[String],
+    shutdown: CancellationToken,
+) -> Result<(), AgentError> {
     let data = Arc::new(AgentDir::open(&options.data)?);
     let mut config = data
         .load()?
@@ -75,7 +84,7 @@ pub async fn serve(
     if registration::apply_options(&mut config, &options)? {
         data.save(&config)?;
     }
-    while let Some(changed) = serve_with(config, &data, &shutdown).await? {
+    while let Some(changed) = serve_config(config, given, &data, &shutdown).await? {
         data.save(&changed)?;
         config = changed;
     }
@@ -84,8 +93,9 @@ pub async fn serve(
 
 /// Serves with the ids and the listening address in `config`. Returns a configuration with which to start again when
 /// one of them or the certificate authority has changed.
-async fn serve_with(
+async fn serve_config(
     config: AgentConfig,
+    given: &[String],
     data: &Arc<AgentDir>,
     shutdown: &CancellationToken,
 ) -> Result<Option<AgentConfig>, AgentError> {
@@ -102,7 +112,7 @@ async fn serve_with(
             address: config.listen.to_string(),
             source,
         })?;
-    let client = crate::metad::endpoints::client(&config, &identity)?;
+    let client = crate::metad::endpoints::client(given, &config, &identity)?;
     let engine = Engine::open(EngineOptions::default()).map_err(|error| AgentError::Backend {
         path: data.path().to_owned(),
         reason: error.to_string(),

@@ -15,6 +15,7 @@ use qsfs_proto::api::{MetadError, Mutation, Role};
 use qsfs_proto::ca::{CertificateAuthority, LEAF_VALIDITY};
 use qsfs_proto::clock;
 use qsfs_proto::context::Context;
+use qsfs_proto::internal::JoinSettings;
 use qsfs_proto::internal::Signatures;
 use qsfs_proto::join::Joiner;
 use qsfs_proto::token::JoinToken;
@@ -193,6 +194,11 @@ async fn write_entry(
 /// Creates a metad that joins an existing cluster. Run it with [`serve`]; the leader makes it a voter once it has
 /// caught up.
 pub async fn join(options: JoinOptions) -> Result<Joined, NodeError> {
+    join_with(options, &JoinSettings::default()).await
+}
+
+/// [`join`] with further settings.
+pub async fn join_with(options: JoinOptions, settings: &JoinSettings) -> Result<Joined, NodeError> {
     let token: JoinToken = options.token.parse()?;
     if token.role() != Role::Metad {
         let text = format!("it is for the role {}, not metad", token.role());
@@ -206,7 +212,7 @@ pub async fn join(options: JoinOptions) -> Result<Joined, NodeError> {
         location: options.location.to_string(),
         address: advertise.clone(),
     };
-    let joined = qsfs_proto::join::join(&token, joiner).await;
+    let joined = qsfs_proto::internal::join_with(&token, joiner, settings).await;
     let (identity, grant) = joined.map_err(|error| with_advice(error, &options.name))?;
     let incomplete = || MetadError::Invalid("the cluster did not grant what a metad needs".into());
     let id = grant.metad_id.ok_or_else(incomplete)?;
@@ -260,7 +266,7 @@ fn lock(data: &Path) -> Result<DataDir, NodeError> {
 /// After [`NodeError::Full`] (there is space again, unless `shutdown` was cancelled) and [`NodeError::Rotten`], the
 /// caller should start the node again in a new process: the next start repairs it.
 pub async fn serve(options: ServeOptions, shutdown: CancellationToken) -> Result<(), NodeError> {
-    node::run(lock(&options.data)?, None, shutdown).await
+    serve_with(options, None, &[], shutdown).await
 }
 
 /// Works like [`serve`], on a listener that is already open.
@@ -269,7 +275,17 @@ pub async fn serve_on(
     listener: TcpListener,
     shutdown: CancellationToken,
 ) -> Result<(), NodeError> {
-    node::run(lock(&options.data)?, Some(listener), shutdown).await
+    serve_with(options, Some(listener), &[], shutdown).await
+}
+
+/// Works like [`serve`] or [`serve_on`]. A node that must join again tries the `given` addresses before its peers.
+pub async fn serve_with(
+    options: ServeOptions,
+    listener: Option<TcpListener>,
+    given: &[String],
+    shutdown: CancellationToken,
+) -> Result<(), NodeError> {
+    node::run(lock(&options.data)?, listener, given, shutdown).await
 }
 
 /// The address that others connect to. Refuses an address that cannot be dialled.

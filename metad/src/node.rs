@@ -70,11 +70,12 @@ use tokio_util::sync::CancellationToken;
 pub(crate) async fn run(
     dir: DataDir,
     listener: Option<TcpListener>,
+    given: &[String],
     shutdown: CancellationToken,
 ) -> Result<(), NodeError> {
     let path = dir.path().to_owned();
     disk_space::wait_to_start(&path, &shutdown).await?;
-    let ended = run_node(dir, listener, shutdown.clone()).await;
+    let ended = run_node(dir, listener, given, shutdown.clone()).await;
     let ended = ended.map_err(|error| disk_space::classify(error, &path));
     if let Err(error) = &ended
         && disk_space::is_full(error)
@@ -88,6 +89,7 @@ pub(crate) async fn run(
 async fn run_node(
     dir: DataDir,
     listener: Option<TcpListener>,
+    given: &[String],
     shutdown: CancellationToken,
 ) -> Result<(), NodeError> {
     let (node, identity, authority) = dir.load()?;
@@ -102,7 +104,7 @@ async fn run_node(
             })?,
     };
     let (node, identity, core) =
-        match startup::open_or_rejoin(&dir, node, identity, &authority, &shutdown).await {
+        match startup::open_or_rejoin(&dir, node, identity, &authority, given, &shutdown).await {
             Err(NodeError::Stopped) => return Ok(()),
             opened => opened?,
         };

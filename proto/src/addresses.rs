@@ -14,7 +14,6 @@ pub(crate) use files::AddressFiles;
 
 use crate::channel::endpoint_of;
 use std::net::SocketAddr;
-use std::sync::OnceLock;
 
 /// The environment variable that stands for the option `--metad`.
 pub const METAD_VARIABLE: &str = "QSFS_METAD";
@@ -23,16 +22,9 @@ pub const METAD_VARIABLE: &str = "QSFS_METAD";
 /// former address of a node cannot be told from that of a tunnel which is closed at the moment.
 const UNUSED_MAX: usize = 16;
 
-static GIVEN: OnceLock<Vec<String>> = OnceLock::new();
-
-/// Makes this process try these addresses before those of its files. Only the first call has an effect.
-pub fn give_addresses(addresses: Vec<String>) {
-    GIVEN.get_or_init(|| addresses);
-}
-
-/// Returns the addresses of [`give_addresses`], followed by `saved`.
-pub fn with_given_addresses(saved: &[String]) -> Vec<String> {
-    distinct(GIVEN.get().into_iter().flatten().chain(saved))
+/// Returns the addresses that the user has given with `--metad`, followed by the saved ones.
+pub fn given_first(given: &[String], saved: &[String]) -> Vec<String> {
+    distinct(given.iter().chain(saved))
 }
 
 /// Returns the addresses in their order, each once.

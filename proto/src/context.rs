@@ -10,7 +10,7 @@
 //! ca = """-----BEGIN …"""
 //! ```
 
-use crate::addresses::{AddressFiles, with_given_addresses};
+use crate::addresses::{AddressFiles, given_first};
 use crate::api::{MetadError, Role, Secret};
 use crate::client::{MetadClient, Timing};
 use crate::identity::{
@@ -96,6 +96,8 @@ pub struct Context {
     identity: Identity,
     /// Where the clients of this context find further addresses, and save those that they learn.
     address_files: AddressFiles,
+    /// The addresses that its clients try first. They are saved only once they have worked.
+    given: Vec<String>,
 }
 
 impl Context {
@@ -106,6 +108,7 @@ impl Context {
             state_dir,
             identity,
             address_files: AddressFiles::default(),
+            given: Vec::new(),
         }
     }
 
@@ -223,6 +226,20 @@ impl Context {
         Self { endpoints, ..self }
     }
 
+    /// Makes the clients of this context try these addresses first.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn trying_first(mut self, addresses: &[String]) -> Self {
+        self.given = addresses.to_vec();
+        self
+    }
+
+    /// Returns the addresses of [`Self::trying_first`].
+    #[doc(hidden)]
+    pub fn given_addresses(&self) -> &[String] {
+        &self.given
+    }
+
     /// Makes the clients of this context save the addresses that they learn in this cluster file.
     #[doc(hidden)]
     #[must_use]
@@ -293,7 +310,7 @@ impl Context {
         client: ClientId,
         timing: Timing,
     ) -> Result<MetadClient, MetadError> {
-        let endpoints = with_given_addresses(&self.known_addresses());
+        let endpoints = given_first(&self.given, &self.known_addresses());
         let client = MetadClient::with_timing(endpoints, identity, client, timing)?;
         let client = client.with_address_advice(self.address_files.advice());
         Ok(client.with_address_files(&self.address_files))

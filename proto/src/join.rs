@@ -3,10 +3,11 @@
 //! The private key is created here and is never sent. The token contains the hash of the CA certificate, with which the
 //! client verifies the server before it sends the secret of the token.
 
-pub(crate) mod keys;
+mod keys;
 pub(crate) mod preview;
 
 use crate::activity::Activity;
+use crate::addresses::given_first;
 use crate::api::{JoinGrant, JoinRequest, MetadError, Role};
 use crate::channel::{VersionedChannel, connect_over, error_chain, versioned};
 use crate::dial::TlsDial;
@@ -20,6 +21,7 @@ use crate::wire::{Wire, error_of, pb};
 use keys::JoinKeys;
 use rand::Rng;
 use rustls::ClientConfig;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -57,16 +59,38 @@ pub struct Joiner {
     pub address: String,
 }
 
+/// What a join can be given besides its token.
+#[derive(Debug, Clone, Default)]
+#[doc(hidden)]
+pub struct JoinSettings {
+    /// The addresses to try before those of the token.
+    pub given_addresses: Vec<String>,
+    /// The file in which the keys are saved before they are used, so that a join can be repeated after a crash. The
+    /// caller removes it when the certificate is saved.
+    pub keys_file: Option<PathBuf>,
+}
+
 /// Joins a cluster through any endpoint of the token. After a lost answer, the request is repeated with the same key.
 /// The error is [`MetadError::Unknown`] when the request may have been carried out although no answer arrived.
 pub async fn join(token: &JoinToken, joiner: Joiner) -> Result<(Identity, JoinGrant), MetadError> {
-    join_within(token, joiner, DEADLINES).await
+    join_with(token, joiner, &JoinSettings::default()).await
+}
+
+/// [`join`] with further settings.
+#[doc(hidden)]
+pub async fn join_with(
+    token: &JoinToken,
+    joiner: Joiner,
+    settings: &JoinSettings,
+) -> Result<(Identity, JoinGrant), MetadError> {
+    join_within(token, joiner, settings, DEADLINES).await
 }
 
 /// [`join`] with other deadlines.
 pub(crate) async fn join_within(
     token: &JoinToken,
     joiner: Joiner,
+    settings: &JoinSettings,
     deadlines: JoinDeadlines,
 ) -> Result<(Identity, JoinGrant), MetadError> {
     if joiner.role != token.role() {
@@ -78,7 +102,7 @@ pub(crate) async fn join_within(
     }
     let (config, shown) = grpc_join_config(token.ca_hash())
         .map_err(|error| MetadError::Unreachable(error.to_string()))?;
-    let keys = JoinKeys::new(shown)?;
+    let keys = JoinKeys::new(shown, settings.keys_file.as_deref())?;
     let call = |mut stub: JoinStub| {
         let request = JoinRequest {
             secret: token.secret(),
@@ -91,7 +115,8 @@ pub(crate) async fn join_within(
         let request: pb::JoinRequest = request.to_wire();
         async move { stub.join(request).await }
     };
-    let grant: JoinGrant = call_any_endpoint(token, config, &call, deadlines).await?;
+    let endpoints = given_first(&settings.given_addresses, token.endpoints());
+    let grant: JoinGrant = call_any_endpoint(&endpoints, config, &call, deadlines).await?;
     let identity = keys
         .chosen()
         .clone()
@@ -119,9 +144,9 @@ enum JoinAttemptError {
     Lost { reason: String, sent: bool },
 }
 
-/// Repeats a call of the service `Join` at the endpoints of the token, until the leader answers.
+/// Repeats a call of the service `Join` at these endpoints, until the leader answers.
 async fn call_any_endpoint<T: Wire<P>, P, F>(
-    token: &JoinToken,
+    endpoints: &[String],
     config: Arc<ClientConfig>,
     call: &(impl Fn(JoinStub) -> F + Sync),
     deadlines: JoinDeadlines,
@@ -134,7 +159,6 @@ where
     let mut uncertain: Option<String> = None;
     let mut hinted: Option<String> = None;
     let round_trip = RoundTrip::default();
-    let endpoints = crate::addresses::with_given_addresses(token.endpoints());
     let mut cycle = endpoints.iter().cycle();
     // The loop ends at the deadline.
     for step in 0_usize.. {

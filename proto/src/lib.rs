@@ -26,6 +26,7 @@ pub mod client;
 mod clock_probe;
 pub mod context;
 pub mod dial;
+mod http_client;
 pub mod identity;
 #[doc(hidden)]
 pub mod internal;

@@ -1,26 +1,21 @@
 //! `qsfs agent`: run the storage agent of a node.
 
+use crate::machine::Terminal;
 use crate::metrics::{DaemonRole, MetricsArgument};
-use crate::output::{print, print_plan};
-use crate::quiet_disks::QuietArguments;
-use crate::service_user::ServiceUser;
+use crate::output::print_plan;
 use crate::shutdown_signals;
 use crate::token::TokenArgument;
 use clap::{Args, Subcommand};
 use qsfs_admin::address::{self, DaemonAddresses};
-use qsfs_admin::internal::ParseError;
-use qsfs_agent::control::{self, AgentChange};
-use qsfs_agent::internal::{begin_join, is_free_backend};
+use qsfs_admin::internal::{ClusterChoice, ParseError};
+use qsfs_agent::control::AgentChange;
 use qsfs_agent::{AgentJoinOptions, AgentServeOptions, AttachSpec, BackendSpec};
+use qsfs_machine::internal::{QuietArguments, ServiceUser, change_agent, join_agent};
 use qsfs_zstor::id::{LocationName, NodeName};
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-/// Port on which an agent serves its backends by default.
-pub(crate) const PORT: u16 = 7410;
-
-/// Data directory of the agent that the service runs.
-pub(crate) const DATA_DIR: &str = "/var/lib/qsfs/agent";
+pub(crate) use qsfs_admin::internal::{AGENT_DATA_DIR as DATA_DIR, AGENT_PORT as PORT};
 
 /// The number of connections that an agent's server accepts. The limit of open files must allow for them.
 const CONNECTIONS: u64 = 1_024;
@@ -138,11 +133,6 @@ pub(crate) struct RunningAgent {
 }
 
 impl RunningAgent {
-    /// The agent with this data directory, for changes that are carried out at once.
-    pub(crate) fn applying(data: PathBuf) -> Self {
-        Self { data, apply: true }
-    }
-
     async fn set(&self, quiet: &QuietArguments) -> anyhow::Result<()> {
         anyhow::ensure!(
             quiet.is_given(),
@@ -153,61 +143,14 @@ impl RunningAgent {
     }
 
     pub(crate) async fn change(&self, change: AgentChange) -> anyhow::Result<()> {
-        if let AgentChange::Attach { dir, .. } = &change
-            && let Some(user) = ServiceUser::owning(&self.data)
-        {
-            // A disk from another installation may belong to another user id, so that the agent cannot even read it.
-            let is_foreign = !user.owns(dir) && is_free_backend(&self.data, dir)?;
-            match (is_foreign, self.apply) {
-                (true, true) => user.give(dir)?,
-                (false, true) => user.give_if_empty(dir)?,
-                (true, false) => {
-                    let plan = format!(
-                        "{} has been a backend of this cluster; give it to the user of the service, and add it to this \
-                         agent with its contents",
-                        dir.display()
-                    );
-                    return print_plan(&plan, false);
-                }
-                (false, false) => {}
-            }
-        }
         print_plan(
-            &control::ask(&self.data, change, self.apply).await?,
+            &change_agent(&self.data, change, self.apply).await?,
             self.apply,
         )
     }
 }
 
-pub(crate) async fn join(
-    options: AgentJoinOptions,
-    delete_delay: Option<u32>,
-    quiet: &QuietArguments,
-) -> anyhow::Result<()> {
-    quiet.check()?;
-    let data = options.data.clone();
-    let dirs: Vec<_> = options
-        .backends
-        .iter()
-        .map(|backend| backend.dir.clone())
-        .collect();
-    let mut pending = begin_join(options, delete_delay).await?;
-    // The owner changes first, because a join that is complete cannot be repeated.
-    if let Some(user) = ServiceUser::for_new_agent(&data) {
-        dirs.iter()
-            .chain([&data])
-            .try_for_each(|dir| user.give(dir))?;
-    }
-    quiet.apply_to_join(&mut pending, &data)?;
-    for notice in &pending.notices {
-        print(&format!("{notice}\n"))?;
-    }
-    let joined = pending.finish()?;
-    tracing::info!(agent = %joined.agent, endpoint = joined.endpoint, "joined");
-    Ok(())
-}
-
-pub(crate) async fn run(command: AgentCommand) -> anyhow::Result<()> {
+pub(crate) async fn run(command: AgentCommand, cluster: &ClusterChoice) -> anyhow::Result<()> {
     let (options, delete_delay, metrics) = match command {
         AgentCommand::Set { quiet, agent } => return agent.set(&quiet).await,
         AgentCommand::SetDeleteDelay { delay_s, agent } => {
@@ -268,7 +211,14 @@ pub(crate) async fn run(command: AgentCommand) -> anyhow::Result<()> {
                 backends,
                 attach,
             };
-            join(options, delete_delay, &quiet).await?;
+            join_agent(
+                options,
+                delete_delay,
+                &quiet,
+                &cluster.join_settings(),
+                &Terminal,
+            )
+            .await?;
             if no_serve {
                 return crate::daemon::print_how_to_start("agent", &data);
             }
@@ -290,7 +240,8 @@ pub(crate) async fn run(command: AgentCommand) -> anyhow::Result<()> {
     if let Some(delay_s) = delete_delay {
         qsfs_agent::set_delete_delay(&options.data, delay_s)?;
     }
-    qsfs_agent::serve(options, shutdown_signals::token()?).await?;
+    qsfs_agent::internal::serve_with(options, cluster.addresses(), shutdown_signals::token()?)
+        .await?;
     Ok(())
 }
 

@@ -4,10 +4,9 @@ use crate::output::{TextTable, print_json};
 use crate::units;
 use anyhow::Context as _;
 use clap::Args;
-use qsfs_admin::connection::ClusterConnection;
 use qsfs_admin::history::parse_time;
+use qsfs_admin::internal::ClusterChoice;
 use qsfs_admin::internal::ParseError;
-use std::path::Path;
 
 #[derive(Debug, Args)]
 pub(crate) struct AuditArguments {
@@ -27,8 +26,8 @@ fn parse_since(text: &str) -> Result<u64, ParseError> {
     }
 }
 
-pub(crate) async fn run(arguments: &AuditArguments, cluster: Option<&Path>) -> anyhow::Result<()> {
-    let connection = ClusterConnection::open(cluster)?;
+pub(crate) async fn run(arguments: &AuditArguments, cluster: &ClusterChoice) -> anyhow::Result<()> {
+    let connection = cluster.connect()?;
     let mut events = Vec::new();
     let mut after = 0;
     loop {

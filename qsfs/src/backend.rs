@@ -6,6 +6,7 @@ use crate::output::{TextTable, print, print_json, print_plan};
 use crate::units;
 use clap::Subcommand;
 use qsfs_admin::connection::ClusterConnection;
+use qsfs_admin::internal::ClusterChoice;
 use qsfs_agent::BackendSpec;
 use qsfs_agent::control::AgentChange;
 use qsfs_agent::options::parse_capacity;
@@ -15,7 +16,6 @@ use qsfs_proto::api::{Intent, MetadError, Mutation};
 use qsfs_proto::status::BackendState;
 use qsfs_proto::status::{BackendStatus, FindingKind, Status, holds_tails};
 use qsfs_zstor::id::BackendId;
-use std::path::Path;
 use std::time::Duration;
 
 const LOOK_EVERY: Duration = Duration::from_millis(500);
@@ -89,9 +89,9 @@ pub(crate) enum BackendCommand {
     },
 }
 
-pub(crate) async fn run(command: &BackendCommand, cluster: Option<&Path>) -> anyhow::Result<()> {
+pub(crate) async fn run(command: &BackendCommand, cluster: &ClusterChoice) -> anyhow::Result<()> {
     // Connect only if the subcommand needs it, because the machine of an agent may have no cluster file.
-    let connect = || ClusterConnection::open(cluster);
+    let connect = || cluster.connect();
     match command {
         BackendCommand::List { json } => list(&connect()?, *json).await,
         BackendCommand::Attach { disk, agent } => agent.change(attach(disk, None)?).await,

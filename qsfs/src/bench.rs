@@ -12,11 +12,13 @@ mod workloads;
 
 use crate::exit::{self, CommandError};
 use crate::output::{notice, print, print_json, printable};
-use crate::{progress, shutdown_signals, units, write_back};
+use crate::{progress, shutdown_signals, units};
 use anyhow::{Context as _, ensure};
 use clap::Args;
 use measure::BenchRun;
 use nix::sys::statvfs::{FsFlags, statvfs};
+use qsfs_admin::internal::ClusterChoice;
+use qsfs_admin::write_back;
 use qsfs_proto::ErrorKind;
 use qsfs_volume::control::{Client, MountLocation, Report, SnapshotAction, find, requests};
 use results::BenchResults;
@@ -80,7 +82,7 @@ struct BenchMount {
 }
 
 /// Runs `qsfs bench` and returns its exit code.
-pub(crate) async fn run(arguments: &BenchArguments, cluster: Option<&Path>) -> anyhow::Result<u8> {
+pub(crate) async fn run(arguments: &BenchArguments, cluster: &ClusterChoice) -> anyhow::Result<u8> {
     let time = TimeBudget {
         began: Instant::now(),
         total: Duration::from_secs(arguments.seconds),

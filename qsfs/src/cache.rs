@@ -11,6 +11,7 @@ use crate::output::{print, print_json};
 use crate::units;
 use anyhow::bail;
 use clap::Subcommand;
+use qsfs_admin::internal::ClusterChoice;
 use qsfs_admin::status_text::{shared, tail};
 use qsfs_volume::cache::ReadCacheStatus;
 use qsfs_volume::control::{Client, Evicted, PinList, Report, requests};
@@ -60,7 +61,7 @@ pub(crate) enum CacheCommand {
     },
 }
 
-pub(crate) async fn run(command: &CacheCommand, cluster: Option<&Path>) -> anyhow::Result<()> {
+pub(crate) async fn run(command: &CacheCommand, cluster: &ClusterChoice) -> anyhow::Result<()> {
     match command {
         CacheCommand::Warm(arguments) => pins::warm(arguments).await,
         CacheCommand::Pin(arguments) => pins::pin(arguments).await,

@@ -7,12 +7,15 @@ use crate::units;
 use anyhow::{Context as _, bail};
 use clap::{Args, Subcommand};
 use qsfs_admin::cluster_file::{self, ADMIN, EXPIRED_ADVICE, certificate_lifetime};
+use qsfs_admin::internal::ClusterChoice;
 use qsfs_admin::internal::IDENTITY_DIR;
+use qsfs_agent::internal::renew_certificate_with;
 use qsfs_proto::api::{JoinGrant, Role};
 use qsfs_proto::context::{Context, ContextError};
 use qsfs_proto::identity::Identity;
 use qsfs_proto::internal::LearnedAddresses;
-use qsfs_proto::join::{Joiner, join};
+use qsfs_proto::internal::join_with;
+use qsfs_proto::join::Joiner;
 use qsfs_proto::renewal;
 use qsfs_proto::token::JoinToken;
 use qsfs_zstor::id::ClientId;
@@ -59,7 +62,7 @@ pub(crate) struct IdentityArguments {
 
 pub(crate) async fn run(
     command: &CertificateCommand,
-    cluster: Option<&Path>,
+    cluster: &ClusterChoice,
 ) -> anyhow::Result<()> {
     match command {
         CertificateCommand::ReplaceAuthority(arguments) => {
@@ -76,7 +79,7 @@ pub(crate) async fn run(
             let token = token.transpose()?;
             let former = load(of, cluster).ok();
             let renewed = match &of.data {
-                Some(data) => renew_daemon(data, token.as_deref()).await?,
+                Some(data) => renew_daemon(data, token.as_deref(), cluster).await?,
                 None => renew_cluster_file(cluster, token.as_deref(), authority.as_deref()).await?,
             };
             print(&describe_renewal(former.as_ref(), &renewed)?)
@@ -96,10 +99,10 @@ fn describe_renewal(former: Option<&Identity>, saved: &Identity) -> anyhow::Resu
     })
 }
 
-fn load(of: &IdentityArguments, cluster: Option<&Path>) -> anyhow::Result<Identity> {
+fn load(of: &IdentityArguments, cluster: &ClusterChoice) -> anyhow::Result<Identity> {
     match &of.data {
         Some(data) => Ok(Identity::load(&data.join(IDENTITY_DIR))?),
-        None => Ok(Context::find(cluster)?.identity().clone()),
+        None => Ok(Context::find(cluster.file())?.identity().clone()),
     }
 }
 
@@ -138,7 +141,11 @@ fn show(identity: &Identity, as_json: bool) -> anyhow::Result<()> {
     table.print()
 }
 
-async fn renew_daemon(data: &Path, token: Option<&str>) -> anyhow::Result<Identity> {
+async fn renew_daemon(
+    data: &Path,
+    token: Option<&str>,
+    cluster: &ClusterChoice,
+) -> anyhow::Result<Identity> {
     let identity = Identity::load(&data.join(IDENTITY_DIR))
         .with_context(|| format!("{} holds no metad or agent", data.display()))?;
     match identity.role() {
@@ -152,7 +159,7 @@ async fn renew_daemon(data: &Path, token: Option<&str>) -> anyhow::Result<Identi
             let lifetime = certificate_lifetime(data, &identity).await?;
             Ok(qsfs_metad::renew_certificate_for(data, lifetime)?)
         }
-        Role::Agent => Ok(qsfs_agent::renew_certificate(data, token).await?),
+        Role::Agent => Ok(renew_certificate_with(data, token, cluster.addresses()).await?),
         role => bail!(
             "the certificate in {} is for role {role}, not for a metadata node or an agent",
             data.display()
@@ -161,11 +168,11 @@ async fn renew_daemon(data: &Path, token: Option<&str>) -> anyhow::Result<Identi
 }
 
 async fn renew_cluster_file(
-    cluster: Option<&Path>,
+    cluster: &ClusterChoice,
     token: Option<&str>,
     authority: Option<&Path>,
 ) -> anyhow::Result<Identity> {
-    let path = match (Context::locate(cluster), authority) {
+    let path = match (Context::locate(cluster.file()), authority) {
         (Ok(path), Some(data)) if !path.exists() => return create_admin_file(&path, data).await,
         (Err(ContextError::NotFound(_)), Some(data)) => {
             return create_admin_file(&cluster_file::user_path()?, data).await;
@@ -177,7 +184,7 @@ async fn renew_cluster_file(
     let mut learned = LearnedAddresses::default();
     let renewed = match (token, authority) {
         (Some(token), _) => {
-            let (renewed, grant) = renew_with_token(&context, token).await?;
+            let (renewed, grant) = renew_with_token(&context, token, cluster).await?;
             learned = LearnedAddresses::of_members(grant.endpoints);
             renewed
         }
@@ -198,7 +205,7 @@ async fn renew_cluster_file(
         }
         (None, None) => {
             current.check_not_ended(units::now_ms(), EXPIRED_ADVICE)?;
-            let (context, _) = cluster_file::load(Some(&path))?;
+            let (context, _) = cluster.with_file(Some(path.clone())).load()?;
             let client = context.client(ClientId::random(&mut os_rng()))?;
             renewal::request(&client, current).await?
         }
@@ -221,7 +228,11 @@ async fn create_admin_file(path: &Path, data: &Path) -> anyhow::Result<Identity>
     Ok(admin)
 }
 
-async fn renew_with_token(context: &Context, token: &str) -> anyhow::Result<(Identity, JoinGrant)> {
+async fn renew_with_token(
+    context: &Context,
+    token: &str,
+    cluster: &ClusterChoice,
+) -> anyhow::Result<(Identity, JoinGrant)> {
     let token: JoinToken = token.parse()?;
     let current = context.identity();
     if token.role() != current.role() || token.cluster() != current.cluster() {
@@ -239,7 +250,7 @@ async fn renew_with_token(context: &Context, token: &str) -> anyhow::Result<(Ide
         location: String::new(),
         address: String::new(),
     };
-    Ok(join(&token, joiner).await?)
+    Ok(join_with(&token, joiner, &cluster.join_settings()).await?)
 }
 
 #[cfg(test)]

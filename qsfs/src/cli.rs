@@ -19,7 +19,8 @@ use crate::{machine, move_in, takeover};
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use clap_complete::Shell;
 use qsfs_admin::address::{InvalidEndpoint, parse_endpoint};
-use qsfs_proto::internal::{METAD_VARIABLE, give_addresses};
+use qsfs_admin::internal::ClusterChoice;
+use qsfs_proto::internal::METAD_VARIABLE;
 use std::ffi::OsString;
 use std::path::PathBuf;
 
@@ -35,19 +36,30 @@ const HELP_COLUMNS_MAX: usize = 100;
 )]
 pub(crate) struct Cli {
     /// Cluster file [default: $QSFS_CLUSTER, ~/.config/qsfs/cluster.toml, /etc/qsfs/cluster.toml]
-    #[arg(long, global = true, value_name = "FILE")]
+    #[arg(
+        long,
+        global = true,
+        value_name = "FILE",
+        help_heading = "Global options"
+    )]
     cluster: Option<PathBuf>,
     /// On a metadata node: act as an admin with the key of the certificate authority, without a cluster file. DATA is
     /// the data directory of the node or of a dev cluster [default: /var/lib/qsfs/metad]
     #[arg(long, global = true, value_name = "DATA", require_equals = true)]
+    #[arg(help_heading = "Global options")]
     local_admin: Option<Option<PathBuf>>,
     /// Address of a metadata node to try first, after the cluster has moved. It is saved once it has worked
     #[arg(long, global = true, value_name = "HOST:PORT", env = METAD_VARIABLE)]
-    #[arg(value_delimiter = ',', value_parser = parse_metad)]
+    #[arg(value_delimiter = ',', value_parser = parse_metad, help_heading = "Global options")]
     metad: Vec<String>,
     /// Log level for standard error: error, warn, info, debug, trace, or a filter with the syntax of RUST_LOG
     /// [default: info for daemons, warn for other commands]
-    #[arg(long, global = true, value_name = "LEVEL")]
+    #[arg(
+        long,
+        global = true,
+        value_name = "LEVEL",
+        help_heading = "Global options"
+    )]
     pub(crate) log_level: Option<String>,
     #[command(subcommand)]
     pub(crate) command: QsfsCommand,
@@ -117,13 +129,13 @@ pub(crate) enum QsfsCommand {
     /// Run, inspect and repair metadata nodes
     #[command(subcommand)]
     Metad(Box<metad::MetadCommand>),
-    /// Run the storage agent of a node
+    /// Run and change the storage agent of a machine
     #[command(subcommand)]
     Agent(Box<agent::AgentCommand>),
     /// Manage join tokens
     #[command(subcommand)]
     Token(token::TokenCommand),
-    /// Show or renew the certificate of this machine
+    /// Show or renew the certificate of this machine, or replace the authority of the cluster
     #[command(subcommand)]
     Certificate(certificate::CertificateCommand),
     /// Join as a client; list and fence clients and nodes
@@ -358,9 +370,11 @@ impl QsfsCommand {
 
 /// Runs a command and returns its exit code.
 pub(crate) async fn run(arguments: Cli) -> anyhow::Result<u8> {
-    let given = arguments.metad.iter().filter(|address| !address.is_empty());
-    give_addresses(given.cloned().collect());
-    let cluster = arguments.cluster.as_deref();
+    let given = arguments
+        .metad
+        .into_iter()
+        .filter(|address| !address.is_empty());
+    let mut cluster = ClusterChoice::new(arguments.cluster, given.collect());
     let log_level = arguments.log_level.as_deref();
     let uses_cluster_file = arguments.command.needs().renews_certificate;
     if let Some(data) = &arguments.local_admin {
@@ -369,18 +383,19 @@ pub(crate) async fn run(arguments: Cli) -> anyhow::Result<u8> {
             "--local-admin is only for commands that manage the cluster; for a new cluster file, run `qsfs certificate \
              renew --authority DATA`"
         );
-        local_admin::begin(data.as_deref(), cluster)?;
+        cluster = cluster.as_admin(local_admin::context(data.as_deref(), &cluster)?);
     } else if uses_cluster_file {
-        qsfs_admin::connection::renew_if_due(cluster).await;
+        qsfs_admin::connection::renew_chosen_if_due(&cluster).await;
     }
+    let cluster = &cluster;
     match arguments.command {
         QsfsCommand::Init(arguments) => machine::init(*arguments, cluster).await?,
         QsfsCommand::Join(arguments) => machine::join(*arguments, cluster).await?,
-        QsfsCommand::Takeover(arguments) => takeover::run(&arguments).await?,
-        QsfsCommand::Move(arguments) => move_in::run(&arguments)?,
+        QsfsCommand::Takeover(arguments) => takeover::run(&arguments, cluster).await?,
+        QsfsCommand::Move(arguments) => move_in::run(arguments)?,
         QsfsCommand::Dev(arguments) => dev::run(*arguments).await?,
         QsfsCommand::Metad(command) => metad::run(*command, cluster).await?,
-        QsfsCommand::Agent(command) => agent::run(*command).await?,
+        QsfsCommand::Agent(command) => agent::run(*command, cluster).await?,
         QsfsCommand::Token(command) => token::run(&command, cluster).await?,
         QsfsCommand::Certificate(command) => certificate::run(&command, cluster).await?,
         QsfsCommand::Client(command) => client::run(&command, cluster).await?,

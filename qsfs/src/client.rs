@@ -10,11 +10,10 @@ use anyhow::bail;
 use clap::Subcommand;
 use qsfs_admin::address::host_name;
 use qsfs_admin::cluster_file;
+use qsfs_admin::internal::ClusterChoice;
+use qsfs_machine::internal::join_as_client;
 use qsfs_proto::api::Role;
-use qsfs_proto::context::Context;
-use qsfs_proto::join::{Joiner, join};
 use qsfs_proto::token::JoinToken;
-use std::path::Path;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum ClientCommand {
@@ -45,7 +44,7 @@ pub(crate) enum ClientCommand {
     },
 }
 
-pub(crate) async fn run(command: &ClientCommand, cluster: Option<&Path>) -> anyhow::Result<()> {
+pub(crate) async fn run(command: &ClientCommand, cluster: &ClusterChoice) -> anyhow::Result<()> {
     let (token, name) = match command {
         ClientCommand::Join { token, name } => (token, name),
         ClientCommand::List { json } => return fence::list(*json, cluster).await,
@@ -55,7 +54,7 @@ pub(crate) async fn run(command: &ClientCommand, cluster: Option<&Path>) -> anyh
             apply,
         } => return fence::run(name, *keep_kits, *apply, cluster).await,
     };
-    let target = match cluster {
+    let target = match cluster.file() {
         Some(path) => path.to_owned(),
         None => cluster_file::user_path()?,
     };
@@ -72,24 +71,12 @@ pub(crate) async fn run(command: &ClientCommand, cluster: Option<&Path>) -> anyh
             token.role()
         );
     }
-    join_as_client(&token, name.clone().unwrap_or_else(host_name), &target).await?;
+    join_as_client(
+        &token,
+        name.clone().unwrap_or_else(host_name),
+        &target,
+        &cluster.join_settings(),
+    )
+    .await?;
     print(&format!("cluster file written to {}\n", target.display()))
-}
-
-/// Exchanges a client's token for a certificate, and writes the cluster file `target`.
-pub(crate) async fn join_as_client(
-    token: &JoinToken,
-    name: String,
-    target: &Path,
-) -> anyhow::Result<()> {
-    let joiner = Joiner {
-        role: Role::Client,
-        name,
-        location: String::new(),
-        address: String::new(),
-    };
-    let (identity, grant) = join(token, joiner).await?;
-    // A given address may be the only way from this machine to the cluster.
-    let endpoints = qsfs_proto::internal::with_given_addresses(&grant.endpoints);
-    Ok(Context::new(endpoints, identity, None).save(target)?)
 }

@@ -1,7 +1,6 @@
 //! Requests of commands to the control socket of a mount.
 
 use crate::progress;
-use qsfs_admin::last_push;
 use qsfs_volume::control::requests::Call;
 use qsfs_volume::control::{Client, ControlError};
 
@@ -13,11 +12,7 @@ pub(crate) async fn call_with_progress<C: Call>(
 ) -> Result<C::Output, ControlError> {
     let bar = progress::push(verb);
     let answer = client
-        .call_with_progress(request, |step| {
-            bar.set_length(step.total_bytes);
-            bar.set_position(step.done_bytes);
-            bar.set_message(last_push::describe(&step));
-        })
+        .call_with_progress(request, |step| progress::show_push(&bar, &step))
         .await;
     bar.finish_and_clear();
     answer

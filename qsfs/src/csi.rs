@@ -4,6 +4,7 @@ use crate::kubernetes::ApiArguments;
 use crate::shutdown_signals;
 use crate::volume::{self, VolumeSettingArguments};
 use clap::{Args, Parser};
+use qsfs_admin::internal::ClusterChoice;
 use qsfs_csi::{ClassParameters, DriverOptions};
 use qsfs_fs::namespace::KeepRule;
 use qsfs_web::HttpAddress;
@@ -84,7 +85,7 @@ fn parse_parameters(options: &[String]) -> anyhow::Result<ClassParameters> {
     })
 }
 
-pub(crate) async fn run(arguments: CsiArguments, cluster: Option<&Path>) -> anyhow::Result<()> {
+pub(crate) async fn run(arguments: CsiArguments, cluster: &ClusterChoice) -> anyhow::Result<()> {
     let options = DriverOptions {
         controller: arguments.controller,
         node: arguments.node,
@@ -97,8 +98,13 @@ pub(crate) async fn run(arguments: CsiArguments, cluster: Option<&Path>) -> anyh
         events: arguments.events,
         metrics: arguments.metrics,
         api: arguments.api.client(),
-        cluster: cluster.map(Path::to_owned),
+        cluster: cluster.file().map(Path::to_owned),
         parse_parameters,
     };
-    qsfs_csi::serve(options, shutdown_signals::token()?).await
+    qsfs_csi::internal::serve_with(
+        options,
+        cluster.addresses().to_vec(),
+        shutdown_signals::token()?,
+    )
+    .await
 }

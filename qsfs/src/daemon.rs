@@ -37,11 +37,6 @@ pub(crate) fn raise_open_file_limit(connections: u64) {
     }
 }
 
-/// Whether systemd runs this machine, as sd_booted(3) finds out.
-pub(crate) fn has_systemd() -> bool {
-    Path::new("/run/systemd/system").exists()
-}
-
 /// Says how to run a node that was just set up. `role` is `metad` or `agent`.
 pub(crate) fn print_how_to_start(role: &str, data: &Path) -> anyhow::Result<()> {
     let by_hand = format!("qsfs {role} serve --data {}", data.display());

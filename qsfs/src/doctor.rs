@@ -9,14 +9,14 @@ use crate::{exit, units};
 use console::style;
 use links::LocationLink;
 use qsfs_admin::connection::ClusterConnection;
+use qsfs_admin::internal::ClusterChoice;
 use qsfs_proto::api::ProcessReport;
 use qsfs_proto::status::SCHEMA_VERSION;
 use qsfs_proto::status::{Finding, FindingKind};
 use serde::Serialize;
 use std::path::Path;
 
-/// The largest tolerated difference between two clocks. The finding `METAD_CLOCK` uses the same limit.
-pub(crate) const CLOCK_DIFFERENCE_MAX_MS: u64 = 30_000;
+pub(crate) use qsfs_admin::internal::CLOCK_DIFFERENCE_MAX_MS;
 /// A disk that QSFS works on must have at least this much free space.
 const FREE_BYTES_MIN: u64 = 1 << 30;
 
@@ -39,9 +39,9 @@ fn check(name: &'static str, problems: impl IntoIterator<Item = String>) -> Doct
 }
 
 /// Runs `qsfs doctor` and returns its exit code.
-pub(crate) async fn run(json: bool, cluster: Option<&Path>) -> anyhow::Result<u8> {
+pub(crate) async fn run(json: bool, cluster: &ClusterChoice) -> anyhow::Result<u8> {
     let text = |error: anyhow::Error| exit::message(&error);
-    let connection = ClusterConnection::open_for_status(cluster);
+    let connection = cluster.connect_for_status();
     let state_dir = connection
         .as_ref()
         .ok()

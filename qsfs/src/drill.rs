@@ -11,12 +11,13 @@ use crate::scratch::{KitArguments, LiveMount, ScratchVolume, until_interrupted};
 use anyhow::Context as _;
 use clap::Args;
 use kit_mount::KitMount;
+use qsfs_admin::internal::ClusterChoice;
 use qsfs_admin::{ClusterConnection, CommandError};
 use qsfs_proto::ErrorKind;
 use qsfs_proto::api::{DrillResult, Mutation};
 use qsfs_proto::clock::now_ms;
 use qsfs_recovery::drill::{TreeComparison, settle};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::{Instant, SystemTime};
 use tokio::task::spawn_blocking;
 
@@ -46,7 +47,7 @@ pub(crate) struct DrillArguments {
     json: bool,
 }
 
-pub(crate) async fn run(arguments: &DrillArguments, cluster: Option<&Path>) -> anyhow::Result<()> {
+pub(crate) async fn run(arguments: &DrillArguments, cluster: &ClusterChoice) -> anyhow::Result<()> {
     if !arguments.from.is_empty() {
         let outcome = until_interrupted(from_disks::rehearse(arguments, cluster)).await?;
         let advice = "`qsfs extract --list` with the same kit and disks shows whether disks are missing, and \

@@ -8,6 +8,7 @@ use crate::scratch::{KitArguments, ScratchVolume, until_interrupted};
 use crate::{progress, units};
 use accept_loss::AcceptArguments;
 use clap::Args;
+use qsfs_admin::internal::ClusterChoice;
 use qsfs_admin::internal::ParseError;
 use qsfs_admin::local_volume::with_session;
 use qsfs_admin::{CommandError, connection};
@@ -15,7 +16,6 @@ use qsfs_proto::ErrorKind;
 use qsfs_recovery::fsck::{FsckOptions, FsckReport, check_in_detail};
 use qsfs_recovery::internal::{FsckOutcome, FsckProgress};
 use restore::RestoreArguments;
-use std::path::Path;
 
 #[derive(Debug, Args)]
 pub(crate) struct FsckArguments {
@@ -47,7 +47,7 @@ fn parse_percent(text: &str) -> Result<f64, ParseError> {
         .ok_or_else(|| ParseError::new("write a number from 0 to 100"))
 }
 
-pub(crate) async fn run(arguments: &FsckArguments, cluster: Option<&Path>) -> anyhow::Result<()> {
+pub(crate) async fn run(arguments: &FsckArguments, cluster: &ClusterChoice) -> anyhow::Result<()> {
     let scratch = ScratchVolume::prepare(&arguments.volume, cluster).await?;
     let check_once = async || Box::pin(check(arguments, &scratch)).await;
     let sources = arguments.restore.find(&scratch)?;

@@ -5,10 +5,10 @@ use crate::output::{TextTable, print, print_json};
 use crate::units;
 use crate::volume_access::VolumeAccess;
 use clap::Args;
+use qsfs_admin::internal::ClusterChoice;
 use qsfs_admin::status_text::held;
 use qsfs_proto::ErrorKind;
 use qsfs_volume::control::{BackendSpace, SpaceReport};
-use std::path::Path;
 
 #[derive(Debug, Args)]
 pub(crate) struct GcArguments {
@@ -19,7 +19,7 @@ pub(crate) struct GcArguments {
     json: bool,
 }
 
-pub(crate) async fn run(arguments: &GcArguments, cluster: Option<&Path>) -> anyhow::Result<()> {
+pub(crate) async fn run(arguments: &GcArguments, cluster: &ClusterChoice) -> anyhow::Result<()> {
     let report = arguments.volume.space(cluster).await?;
     if arguments.json {
         print_json("space", &report)?;

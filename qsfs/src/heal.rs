@@ -4,13 +4,13 @@ use crate::output::{print, print_json, printable};
 use crate::units::parse_duration;
 use clap::Subcommand;
 use qsfs_admin::connection::ClusterConnection;
+use qsfs_admin::internal::ClusterChoice;
 use qsfs_admin::status_text::resilver_line;
 use qsfs_link::Limit;
 use qsfs_proto::api::{Absence, MetadError, Mutation, RepairChange, RepairLimit};
 use qsfs_proto::clock::{format_utc, millis};
 use qsfs_proto::status::Status;
 use qsfs_zstor::id::{LocationName, NodeName};
-use std::path::Path;
 use std::time::Duration;
 
 #[derive(Debug, Subcommand)]
@@ -59,8 +59,8 @@ fn parse_place(text: &str) -> anyhow::Result<Place> {
     })
 }
 
-pub(crate) async fn run(command: &HealCommand, cluster: Option<&Path>) -> anyhow::Result<()> {
-    let connection = ClusterConnection::open(cluster)?;
+pub(crate) async fn run(command: &HealCommand, cluster: &ClusterChoice) -> anyhow::Result<()> {
+    let connection = cluster.connect()?;
     match command {
         HealCommand::Status { json } => status(&connection, *json).await,
         HealCommand::Pause => {

@@ -2,10 +2,10 @@
 
 use crate::machine::{DATA_DIR, Machine};
 use crate::output::print;
-use qsfs_admin::connection::ClusterConnection;
+use qsfs_admin::internal::ClusterChoice;
 use qsfs_admin::status::{StatusAnswer, fetch};
 use qsfs_proto::status::StatusVerdict;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 const OK: u8 = 0;
 const WARNING: u8 = 1;
@@ -13,8 +13,8 @@ const CRITICAL: u8 = 2;
 const UNKNOWN: u8 = 3;
 
 /// Prints one line and returns the exit code.
-pub(crate) async fn run(cluster: Option<&Path>) -> anyhow::Result<u8> {
-    let asked = match ClusterConnection::open_for_status(cluster) {
+pub(crate) async fn run(cluster: &ClusterChoice) -> anyhow::Result<u8> {
+    let asked = match cluster.connect_for_status() {
         Ok(connection) => fetch(&connection).await,
         Err(error) => Err(error),
     };

@@ -3,13 +3,12 @@
 use crate::output::{TextTable, print, print_value};
 use crate::units;
 use clap::Args;
-use qsfs_admin::connection::ClusterConnection;
+use qsfs_admin::internal::ClusterChoice;
 use qsfs_proto::api::{RetainedState, Retention};
 use qsfs_proto::clock::format_rfc3339;
 use qsfs_proto::status::SCHEMA_VERSION;
 use qsfs_zstor::id::VolumeName;
 use serde_json::{Value, json};
-use std::path::Path;
 
 #[derive(Debug, Args)]
 pub(crate) struct HistoryArguments {
@@ -22,9 +21,9 @@ pub(crate) struct HistoryArguments {
 
 pub(crate) async fn run(
     arguments: &HistoryArguments,
-    cluster: Option<&Path>,
+    cluster: &ClusterChoice,
 ) -> anyhow::Result<()> {
-    let connection = ClusterConnection::open(cluster)?;
+    let connection = cluster.connect()?;
     let name = &arguments.volume;
     let volume = connection.volume(name).await?;
     let client = connection.client();

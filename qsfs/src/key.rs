@@ -8,7 +8,8 @@ use crate::output::{notice, print};
 use anyhow::{Context as _, bail};
 use clap::builder::BoolishValueParser;
 use clap::{ArgAction, Subcommand};
-use qsfs_admin::{ClusterConnection, CommandError, cluster_file, connection, endpoints};
+use qsfs_admin::internal::ClusterChoice;
+use qsfs_admin::{ClusterConnection, CommandError, connection, endpoints};
 use qsfs_proto::ErrorKind;
 use qsfs_proto::api::Mutation;
 use qsfs_proto::context::Context;
@@ -66,7 +67,7 @@ pub(crate) enum KeyCommand {
     },
 }
 
-pub(crate) async fn run(command: &KeyCommand, cluster: Option<&Path>) -> anyhow::Result<()> {
+pub(crate) async fn run(command: &KeyCommand, cluster: &ClusterChoice) -> anyhow::Result<()> {
     match command {
         KeyCommand::Rotate(arguments) => rotate::run(arguments, cluster).await,
         KeyCommand::Reencrypt(arguments) => rotate::reencrypt(arguments, cluster).await,
@@ -113,10 +114,10 @@ async fn export(
     from: Option<&Path>,
     path: &Path,
     read_only: bool,
-    cluster: Option<&Path>,
+    cluster: &ClusterChoice,
 ) -> anyhow::Result<()> {
     check_new(path, "--kit")?;
-    let connection = ClusterConnection::open(cluster)?;
+    let connection = cluster.connect()?;
     let mut kit = match from {
         Some(from) => {
             let kit = RecoveryKit::load(from)?;
@@ -162,9 +163,9 @@ fn kind_of(kit: &RecoveryKit) -> &'static str {
 async fn require_proof(
     name: &VolumeName,
     required: bool,
-    cluster: Option<&Path>,
+    cluster: &ClusterChoice,
 ) -> anyhow::Result<()> {
-    let connection = ClusterConnection::open(cluster)?;
+    let connection = cluster.connect()?;
     let volume = connection.volume(name).await?;
     // The key may be from an older version, which stored no verifier. This also finds a verifier that is wrong.
     if let Ok(kit) = saved_kit(&connection, name).await
@@ -196,7 +197,7 @@ async fn saved_kit(
 ) -> anyhow::Result<RecoveryKit> {
     let base = &connection.state_dir()?;
     // Ignore a failed lookup, so that the kit of a volume that metad does not know can be exported too.
-    let state_dir = crate::volume::rename::follow(connection.context(), volume).await;
+    let state_dir = qsfs_admin::renamed_volume::follow(connection.context(), volume).await;
     let state_dir =
         StateDir::new(state_dir.unwrap_or_else(|_| connection::mount_state_dir(base, volume)));
     let created = connection::kit_path(base, volume);
@@ -213,7 +214,7 @@ async fn saved_kit(
 
 /// Checks a kit. Connects with the kit's own certificate, to prove that the kit suffices. If that certificate has
 /// expired, the certificate of the cluster file is used.
-async fn verify(path: &Path, cluster: Option<&Path>) -> anyhow::Result<()> {
+async fn verify(path: &Path, cluster: &ClusterChoice) -> anyhow::Result<()> {
     let (kit, damaged) = RecoveryKit::load_checked(path)?;
     let ended = kit.identity.expires_ms()? <= qsfs_proto::clock::now_ms();
     let file = matching_cluster_file(&kit, cluster);
@@ -229,14 +230,14 @@ async fn verify(path: &Path, cluster: Option<&Path>) -> anyhow::Result<()> {
         )
     };
     let context = if ended || is_replaced {
-        let connection = ClusterConnection::open(cluster).with_context(cannot_ask)?;
+        let connection = cluster.connect().with_context(cannot_ask)?;
         endpoints::with_known(connection.context().clone(), Some(&kit))
     } else {
         match &file {
             Some(file) => {
                 endpoints::with_known(file.clone(), Some(&kit)).with_identity(kit.identity.clone())
             }
-            None => endpoints::with_known(kit.context(), None),
+            None => endpoints::with_known(cluster.apply_to(kit.context()), None),
         }
     };
     let client = context.client(qsfs_zstor::id::ClientId::random(&mut os_rng()))?;
@@ -275,8 +276,8 @@ async fn verify(path: &Path, cluster: Option<&Path>) -> anyhow::Result<()> {
 }
 
 /// Returns the cluster file, if it exists and belongs to the cluster of the kit.
-fn matching_cluster_file(kit: &RecoveryKit, cluster: Option<&Path>) -> Option<Context> {
-    let (context, _) = cluster_file::load(cluster).ok()?;
+fn matching_cluster_file(kit: &RecoveryKit, cluster: &ClusterChoice) -> Option<Context> {
+    let (context, _) = cluster.load().ok()?;
     (context.cluster() == kit.cluster).then_some(context)
 }
 

@@ -3,8 +3,9 @@
 use crate::shutdown_signals;
 use anyhow::Context as _;
 use clap::{Args, Subcommand};
+use qsfs_admin::internal::ClusterChoice;
 use qsfs_csi::kubernetes::{self, JoiningPod, KubernetesApi};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum KubernetesCommand {
@@ -94,17 +95,23 @@ impl ApiArguments {
     }
 }
 
-pub(crate) async fn run(command: KubernetesCommand, cluster: Option<&Path>) -> anyhow::Result<()> {
+pub(crate) async fn run(command: KubernetesCommand, cluster: &ClusterChoice) -> anyhow::Result<()> {
     match command {
         KubernetesCommand::Join(arguments) => {
-            let admin = cluster.context("give the admin's cluster file with --cluster")?;
+            let admin = cluster
+                .file()
+                .context("give the admin's cluster file with --cluster")?;
+            let given = cluster
+                .addresses()
+                .iter()
+                .map(|address| format!("--metad={address}"));
             let pod = JoiningPod {
                 role: arguments.role,
                 pod: arguments.pod,
                 node: arguments.node,
                 label: arguments.label,
                 data: arguments.data,
-                options: arguments.options,
+                options: given.chain(arguments.options).collect(),
             };
             kubernetes::join(&arguments.api.client(), &pod, admin).await
         }

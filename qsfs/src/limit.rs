@@ -32,17 +32,18 @@ pub(crate) struct LimitArguments {
 pub(crate) struct LimitOptions {
     /// Maximum rate of uploads to the backends, such as 1MB or 8Mbit, or by time of day 08:00=1MB,23:00=off [a new
     /// mount has: off]
-    #[arg(long, value_name = "RATE")]
+    #[arg(long, value_name = "RATE", help_heading = "Limits")]
     upload_limit: Option<Limit>,
     /// Maximum rate of downloads from the backends, written like --upload-limit [a new mount has: off]
-    #[arg(long, value_name = "RATE")]
+    #[arg(long, value_name = "RATE", help_heading = "Limits")]
     download_limit: Option<Limit>,
     /// Limit on the data that waits to be pushed, enforced by slowing writers down: what the link carries in a
     /// duration (2h), a size (5GB), or what the cache holds (off) [a new mount has: 20min]
     #[arg(long, value_name = "DURATION|SIZE|off", value_parser = parse_max_at_risk)]
+    #[arg(help_heading = "Limits")]
     max_at_risk: Option<MaxAtRisk>,
     /// Maximum rate at which compaction copies data, written like --upload-limit, or pause [a new mount has: off]
-    #[arg(long, value_name = "RATE|pause")]
+    #[arg(long, value_name = "RATE|pause", help_heading = "Limits")]
     compaction_limit: Option<CompactionLimit>,
 }
 

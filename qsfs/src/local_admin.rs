@@ -4,6 +4,7 @@
 use crate::metad::DATA_DIR;
 use anyhow::{Context as _, bail};
 use qsfs_admin::cluster_file;
+use qsfs_admin::internal::ClusterChoice;
 use qsfs_proto::context::Context;
 use std::path::{Path, PathBuf};
 
@@ -18,10 +19,10 @@ fn node_in(dir: &Path) -> Option<PathBuf> {
         .find(|data| data.join("node.toml").exists())
 }
 
-/// Makes this process a local admin of the node in `data`. The default is the node beside the cluster file that the
+/// Returns the identity of a local admin of the node in `data`. The default is the node beside the cluster file that the
 /// user has named, or else the node of the service.
-pub(crate) fn begin(data: Option<&Path>, cluster: Option<&Path>) -> anyhow::Result<()> {
-    let named = cluster_file::named(cluster);
+pub(crate) fn context(data: Option<&Path>, cluster: &ClusterChoice) -> anyhow::Result<Context> {
+    let named = cluster.named_file();
     let dir = data.map(|data| node_in(data).unwrap_or_else(|| data.to_owned()));
     let dir = dir.or_else(|| node_in(named.as_deref()?.parent()?));
     let dir = dir.unwrap_or_else(|| DATA_DIR.into());
@@ -33,7 +34,7 @@ pub(crate) fn begin(data: Option<&Path>, cluster: Option<&Path>) -> anyhow::Resu
         )
     })?;
     // A cluster file is not needed, but it may say where this machine keeps its kits.
-    let (own, other) = match Context::find(cluster) {
+    let (own, other) = match Context::find(cluster.file()) {
         Ok(file) if file.cluster() == admin.cluster() => (Some(file), None),
         found => (None, found.ok()),
     };
@@ -48,10 +49,9 @@ pub(crate) fn begin(data: Option<&Path>, cluster: Option<&Path>) -> anyhow::Resu
         );
     }
     let state_dir = own.and_then(|file| file.state_dir().map(Path::to_owned));
-    cluster_file::replace_with(Context::new(
+    Ok(Context::new(
         admin.endpoints().to_vec(),
         admin.identity().clone(),
         state_dir,
-    ));
-    Ok(())
+    ))
 }

@@ -3,11 +3,10 @@
 use crate::output::{TextTable, print_json};
 use crate::units;
 use clap::Subcommand;
-use qsfs_admin::connection::ClusterConnection;
+use qsfs_admin::internal::ClusterChoice;
 use qsfs_proto::status::{BackendState, Status};
 use serde::Serialize;
 use std::collections::BTreeMap;
-use std::path::Path;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum LocationCommand {
@@ -31,9 +30,9 @@ pub(crate) struct LocationRow {
     pub(crate) free_bytes: u64,
 }
 
-pub(crate) async fn run(command: &LocationCommand, cluster: Option<&Path>) -> anyhow::Result<()> {
+pub(crate) async fn run(command: &LocationCommand, cluster: &ClusterChoice) -> anyhow::Result<()> {
     let LocationCommand::List { json } = command;
-    let connection = ClusterConnection::open(cluster)?;
+    let connection = cluster.connect()?;
     let rows = sum(&connection.client().status().await?);
     if *json {
         return print_json("locations", &rows);

@@ -13,13 +13,14 @@ use anyhow::Context as _;
 use clap::{Args, Subcommand};
 use qsfs_admin::address::{self, DaemonAddresses};
 use qsfs_admin::connection::ClusterConnection;
+use qsfs_admin::internal::ClusterChoice;
 use qsfs_metad::internal::has_stood_down;
 use qsfs_metad::node::datadir::DataDir;
 use qsfs_metad::state::settings::{check, check_certificate_life};
 use qsfs_metad::{BootstrapOptions, Bootstrapped, JoinOptions, NodeError, ServeOptions};
 use qsfs_metad_notify::internal::{self as notify, NotifyArguments};
 use qsfs_proto::api::{ClusterSettings, MetadError, Mutation};
-use qsfs_proto::context::{CONTEXT_VARIABLE, Context};
+use qsfs_proto::context::Context;
 use qsfs_proto::internal::Signatures;
 use qsfs_web::HttpAddress;
 use qsfs_zstor::id::{LocationName, NodeName};
@@ -29,8 +30,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio::net::TcpListener;
 
-/// Port on which a node listens by default.
-pub(crate) const PORT: u16 = 7400;
+pub(crate) use qsfs_admin::internal::METAD_PORT as PORT;
 
 /// Start of the output line with the path of the cluster file. Scripts rely on it.
 pub(crate) const CLUSTER_FILE_LABEL: &str = "cluster file: ";
@@ -169,9 +169,14 @@ pub(crate) struct AfterSetup {
 }
 
 impl AfterSetup {
-    async fn run(&self, node: &NodeArguments, listener: TcpListener) -> anyhow::Result<()> {
+    async fn run(
+        &self,
+        node: &NodeArguments,
+        listener: TcpListener,
+        cluster: &ClusterChoice,
+    ) -> anyhow::Result<()> {
         if self.foreground || (node.data.is_some() && !self.no_serve) {
-            serve(node.data(), Some(listener), self.http).await
+            serve(node.data(), Some(listener), self.http, cluster).await
         } else {
             crate::daemon::print_how_to_start("metad", &node.data())
         }
@@ -250,7 +255,7 @@ impl ClusterSettingArguments {
     }
 }
 
-pub(crate) async fn run(command: MetadCommand, cluster: Option<&Path>) -> anyhow::Result<()> {
+pub(crate) async fn run(command: MetadCommand, cluster: &ClusterChoice) -> anyhow::Result<()> {
     match command {
         MetadCommand::Bootstrap {
             node,
@@ -261,7 +266,7 @@ pub(crate) async fn run(command: MetadCommand, cluster: Option<&Path>) -> anyhow
             let notify = then.notify.check()?;
             let listener = bootstrap(&node, signatures, &settings, cluster).await?;
             notify.save(&node.data())?;
-            then.run(&node, listener).await
+            then.run(&node, listener, cluster).await
         }
         MetadCommand::Join { token, node, then } => {
             let notify = then.notify.check()?;
@@ -269,17 +274,17 @@ pub(crate) async fn run(command: MetadCommand, cluster: Option<&Path>) -> anyhow
             let addresses = node.addresses(Some(&token));
             // Listen first, so that the token is not used up for a node that cannot serve.
             let listener = listen(addresses.listen).await?;
-            qsfs_metad::join(JoinOptions {
+            let options = JoinOptions {
                 advertise: addresses.advertise,
                 token,
                 name: node.name.clone(),
                 location: node.location.clone(),
                 listen: addresses.listen.to_string(),
                 data: node.data(),
-            })
-            .await?;
+            };
+            qsfs_metad::internal::join_with(options, &cluster.join_settings()).await?;
             notify.save(&node.data())?;
-            then.run(&node, listener).await
+            then.run(&node, listener, cluster).await
         }
         MetadCommand::Serve {
             data,
@@ -298,16 +303,14 @@ pub(crate) async fn run(command: MetadCommand, cluster: Option<&Path>) -> anyhow
                 }
                 notify.save(&data)?;
             }
-            serve(data, listener, http).await
+            serve(data, listener, http, cluster).await
         }
         MetadCommand::NotifyTest { data, notify } => notify::send_test(&data, &notify, print).await,
         MetadCommand::Backup(command) => backup::run(command, cluster).await,
         MetadCommand::Members(command) => members::run(&command, cluster).await,
-        MetadCommand::Watch(arguments) => {
-            watch::run(&ClusterConnection::open(cluster)?, &arguments).await
-        }
+        MetadCommand::Watch(arguments) => watch::run(&cluster.connect()?, &arguments).await,
         MetadCommand::Settings { settings, json } => {
-            show_settings(&ClusterConnection::open(cluster)?, &settings, json).await
+            show_settings(&cluster.connect()?, &settings, json).await
         }
     }
 }
@@ -329,22 +332,22 @@ async fn serve(
     data: PathBuf,
     listener: Option<TcpListener>,
     http: HttpArguments,
+    cluster: &ClusterChoice,
 ) -> anyhow::Result<()> {
     let shutdown = shutdown_signals::token()?;
     http.metrics.serve(DaemonRole::Metad).await?;
     qsfs_web::serve_page(&data, http.web).await?;
     notify::start(&data);
     let options = ServeOptions { data: data.clone() };
-    let ended = match listener {
-        Some(listener) => qsfs_metad::serve_on(options, listener, shutdown.clone()).await,
-        None => qsfs_metad::serve(options, shutdown.clone()).await,
-    };
+    let ended =
+        qsfs_metad::internal::serve_with(options, listener, cluster.addresses(), shutdown.clone())
+            .await;
     match ended {
         Err(NodeError::Full { .. } | NodeError::Rotten { .. }) if !shutdown.is_cancelled() => {
-            Err(restart_process(&data, http))
+            Err(restart_process(&data, http, cluster))
         }
         Err(NodeError::Removed { .. }) if has_stood_down(&data) && !shutdown.is_cancelled() => {
-            Err(restart_process(&data, http))
+            Err(restart_process(&data, http, cluster))
         }
         ended => Ok(ended?),
     }
@@ -352,8 +355,8 @@ async fn serve(
 
 /// Replaces this process by a new `qsfs metad serve`, which keeps only the pid, the standard streams and the
 /// environment. Returns only if that fails.
-fn restart_process(data: &Path, http: HttpArguments) -> anyhow::Error {
-    let mut command = match qsfs_admin::program::command() {
+fn restart_process(data: &Path, http: HttpArguments, cluster: &ClusterChoice) -> anyhow::Error {
+    let mut command = match cluster.command() {
         Ok(command) => command,
         Err(error) => return anyhow::Error::new(error).context("finding this program"),
     };
@@ -385,11 +388,9 @@ fn restart_process(data: &Path, http: HttpArguments) -> anyhow::Error {
 }
 
 /// Path for the cluster file of a new cluster: `--cluster` or `$QSFS_CLUSTER`, otherwise the data directory.
-fn cluster_file(cluster: Option<&Path>, data: &Path) -> PathBuf {
-    let variable = std::env::var_os(CONTEXT_VARIABLE).filter(|path| !path.is_empty());
+fn cluster_file(cluster: &ClusterChoice, data: &Path) -> PathBuf {
     cluster
-        .map(Path::to_owned)
-        .or(variable.map(PathBuf::from))
+        .named_file()
         .unwrap_or_else(|| data.join(CLUSTER_FILE))
 }
 
@@ -416,7 +417,7 @@ async fn bootstrap(
     node: &NodeArguments,
     signatures: Signatures,
     settings: &ClusterSettingArguments,
-    cluster: Option<&Path>,
+    cluster: &ClusterChoice,
 ) -> anyhow::Result<TcpListener> {
     let data = node.data();
     let file = cluster_file(cluster, &data);
@@ -455,7 +456,7 @@ async fn bootstrap(
         return Err(error.into());
     }
     let mut text = bootstrap_summary(&done);
-    if cluster.is_none() && file == data.join(CLUSTER_FILE) {
+    if cluster.file().is_none() && file == data.join(CLUSTER_FILE) {
         text.push_str(&save_user_copy(&done.context));
     }
     text.push_str(&format!("{CLUSTER_FILE_LABEL}{}\n", file.display()));

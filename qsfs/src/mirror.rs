@@ -11,8 +11,9 @@ use crate::{progress, shutdown_signals};
 use anyhow::Context as _;
 use clap::{Args, ValueEnum};
 use qsfs_admin::address::host_name;
+use qsfs_admin::cluster_file;
+use qsfs_admin::internal::ClusterChoice;
 use qsfs_admin::internal::ParseError;
-use qsfs_admin::{ClusterConnection, cluster_file};
 use qsfs_fuse_client::fuse::mounts_of;
 use qsfs_link::Limit;
 use qsfs_mirror::internal::{
@@ -118,7 +119,7 @@ pub(crate) fn place_of(
             let access = BucketAccess::load(credentials).map_err(failure)?;
             let tls = access
                 .is_tls()
-                .then(qsfs_metad_notify::internal::system_tls_config)
+                .then(qsfs_proto::internal::ServerTrust::of_system)
                 .transpose()?;
             MirrorPlace::Bucket {
                 bucket,
@@ -184,17 +185,17 @@ impl MirrorArguments {
 
 /// Connects with a certificate that is renewed until `stop`, because a first copy may take weeks.
 fn connect(
-    cluster: Option<&Path>,
+    cluster: &ClusterChoice,
     stop: &CancellationToken,
 ) -> anyhow::Result<(MetadClient, LiveIdentity)> {
-    let context = ClusterConnection::open(cluster)?.context().clone();
+    let context = cluster.connect()?.context().clone();
     let identity = LiveIdentity::new(context.identity().clone());
     let metad = context.client_with(
         identity.clone(),
         ClientId::random(&mut os_rng()),
         Timing::default(),
     )?;
-    if let (_, Some(path)) = cluster_file::load(cluster)? {
+    if let (_, Some(path)) = cluster.load()? {
         let store = Arc::new(ClusterFile(path));
         let renewal = Renewal::new(
             identity.clone(),
@@ -207,7 +208,7 @@ fn connect(
     Ok((metad, identity))
 }
 
-pub(crate) async fn run(arguments: MirrorArguments, cluster: Option<&Path>) -> anyhow::Result<()> {
+pub(crate) async fn run(arguments: MirrorArguments, cluster: &ClusterChoice) -> anyhow::Result<()> {
     if arguments.forget {
         return forget(&arguments, cluster).await;
     }
@@ -405,8 +406,8 @@ fn summary_json(
 }
 
 /// The target may be given as the status shows it, or as it was given to the copier.
-async fn forget(arguments: &MirrorArguments, cluster: Option<&Path>) -> anyhow::Result<()> {
-    let connection = ClusterConnection::open(cluster)?;
+async fn forget(arguments: &MirrorArguments, cluster: &ClusterChoice) -> anyhow::Result<()> {
+    let connection = cluster.connect()?;
     let volume = connection.volume(&arguments.volume).await?;
     let volumes = connection.client().status().await?.volumes.into_iter();
     let known: Vec<_> = volumes

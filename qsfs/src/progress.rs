@@ -1,6 +1,8 @@
 //! Progress bars on standard error, shown only on a terminal.
 
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
+use qsfs_admin::last_push;
+use qsfs_volume::control::Progress;
 use std::io::IsTerminal;
 
 /// Creates a progress bar that counts bytes.
@@ -26,6 +28,13 @@ pub(crate) fn push(verb: &str) -> ProgressBar {
     let style = ProgressStyle::with_template(template).expect("the template is right");
     let bar = ProgressBar::with_draw_target(Some(0), target());
     bar.with_style(style).with_prefix(verb.to_owned())
+}
+
+/// Updates a bar of [`push`].
+pub(crate) fn show_push(bar: &ProgressBar, step: &Progress) {
+    bar.set_length(step.total_bytes);
+    bar.set_position(step.done_bytes);
+    bar.set_message(last_push::describe(step));
 }
 
 /// Creates a spinner that turns by itself. The spinner is hidden if stderr is not a terminal.

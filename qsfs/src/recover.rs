@@ -20,6 +20,7 @@ use crate::progress;
 use anyhow::{Context as _, bail};
 use clap::{Args, Subcommand};
 use qsfs_admin::CommandError;
+use qsfs_admin::internal::ClusterChoice;
 use qsfs_metad::label::ClusterLabel;
 use qsfs_metad::state::kv::MemoryKv;
 use qsfs_proto::ErrorKind;
@@ -66,7 +67,10 @@ pub(crate) struct RecoverArguments {
     accept_loss: bool,
 }
 
-pub(crate) async fn run(arguments: RecoverArguments, cluster: Option<&Path>) -> anyhow::Result<()> {
+pub(crate) async fn run(
+    arguments: RecoverArguments,
+    cluster: &ClusterChoice,
+) -> anyhow::Result<()> {
     if let Some(OtherSource::Mirror(arguments)) = arguments.other_source {
         return Box::pin(machine::recover_mirror(*arguments, cluster)).await;
     }

@@ -3,12 +3,13 @@
 mod key;
 mod serve;
 
-pub(crate) use serve::{DEFAULT_ADDRESS, ServeArguments, parse_address};
+pub(crate) use serve::ServeArguments;
 
 use clap::Subcommand;
 use qsfs_admin::connection;
+use qsfs_admin::internal::ClusterChoice;
 use qsfs_proto::context::Context;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum S3Command {
@@ -19,7 +20,7 @@ pub(crate) enum S3Command {
     Key(key::AccessKeyCommand),
 }
 
-pub(crate) async fn run(command: S3Command, cluster: Option<&Path>) -> anyhow::Result<()> {
+pub(crate) async fn run(command: S3Command, cluster: &ClusterChoice) -> anyhow::Result<()> {
     match command {
         S3Command::Serve(arguments) => serve::run(*arguments, cluster).await,
         S3Command::Key(command) => key::run(command, cluster).await,

@@ -2,26 +2,21 @@
 
 use crate::disks::GivenDisks;
 use crate::disks::find::check_outside;
-use crate::{mount, shutdown_signals, volume_access};
+use crate::{shutdown_signals, volume_access};
 use anyhow::Context as _;
 use clap::Args;
 use qsfs_admin::connection;
 use qsfs_admin::history::{StateName, find_state};
-use qsfs_admin::local_volume::{self, VolumeFiles};
-use qsfs_fuse_client::fuse::detach_dead_mount;
+use qsfs_admin::internal::ClusterChoice;
+pub(crate) use qsfs_admin::internal::{MOUNT_POINT, TemporaryDir};
+use qsfs_admin::local_volume;
 use qsfs_proto::context::Context;
 use qsfs_volume::VolumeOptions;
 use qsfs_volume::control::{Client, Report, requests};
 use qsfs_volume::store::layout::StateDir;
 use qsfs_zstor::id::{ClientId, VolumeName};
 use qsfs_zstor::random::os_rng;
-use std::fs::{self, File};
-use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
-use tempfile::TempDir;
-
-/// Name of the directory at which a drill mounts the volume.
-pub(crate) const MOUNT_POINT: &str = "mnt";
 
 #[derive(Debug, Args)]
 pub(crate) struct KitArguments {
@@ -44,7 +39,7 @@ pub(crate) struct LiveMount {
 impl LiveMount {
     pub(crate) async fn find(
         volume: &VolumeName,
-        cluster: Option<&Path>,
+        cluster: &ClusterChoice,
     ) -> anyhow::Result<Option<Self>> {
         let mount = volume_access::mount_of(Path::new(volume.as_str()), cluster);
         let Some(client) = mount.await? else {
@@ -55,34 +50,17 @@ impl LiveMount {
     }
 }
 
-/// A private directory that is removed when this value is dropped, or else by the next command that makes one.
-pub(crate) struct TemporaryDir {
-    dir: TempDir,
-    _in_use: File,
-}
-
-impl TemporaryDir {
-    /// Creates it in the subdirectory `scratch` of a state directory.
-    pub(crate) fn new(state_dir: &Path) -> anyhow::Result<Self> {
-        let parent = state_dir.join("scratch");
-        let (dir, _in_use) = private_dir(&parent)
-            .with_context(|| format!("creating a directory in {}", parent.display()))?;
-        Ok(Self { dir, _in_use })
-    }
-
-    /// Creates one for the index and the names of a volume that is read from disks.
-    pub(crate) fn for_disks(state_dir: Option<&Path>, disks: &GivenDisks) -> anyhow::Result<Self> {
-        let state_dir = match state_dir {
-            Some(dir) => dir.to_owned(),
-            None => connection::state_dir(&disks.kit.context())?,
-        };
-        check_outside(&state_dir, &disks.backends)?;
-        Self::new(&state_dir)
-    }
-
-    pub(crate) fn path(&self) -> &Path {
-        self.dir.path()
-    }
+/// Creates a directory for the index and the names of a volume that is read from disks.
+pub(crate) fn dir_for_disks(
+    state_dir: Option<&Path>,
+    disks: &GivenDisks,
+) -> anyhow::Result<TemporaryDir> {
+    let state_dir = match state_dir {
+        Some(dir) => dir.to_owned(),
+        None => connection::state_dir(&disks.kit.context())?,
+    };
+    check_outside(&state_dir, &disks.backends)?;
+    TemporaryDir::new(&state_dir)
 }
 
 /// All that is needed to open a volume in a temporary directory. The directory is removed when this value is dropped.
@@ -112,7 +90,7 @@ impl ScratchVolume {
 
     pub(crate) async fn prepare(
         arguments: &KitArguments,
-        cluster: Option<&Path>,
+        cluster: &ClusterChoice,
     ) -> anyhow::Result<Self> {
         let name = arguments.volume.as_str();
         let mut live = LiveMount::find(&arguments.volume, cluster).await?;
@@ -120,17 +98,13 @@ impl ScratchVolume {
             .kit
             .clone()
             .or_else(|| Some(StateDir::new(&live.as_ref()?.report.state_dir).kit()));
-        let files = VolumeFiles {
-            kit: kit.as_deref(),
-            state_dir: None,
-            cluster,
-        };
-        let mut options = local_volume::options(&name.parse()?, files)?;
+        let mut options = local_volume::options_in(cluster, &name.parse()?, kit.as_deref(), None)?;
         options.read_only = true;
         local_volume::check_volume(&options).await?;
         let context = options.context.clone().context("no cluster is known")?;
         if kit.is_none() {
-            options.state_dir = crate::volume::rename::follow(&context, &arguments.volume).await?;
+            options.state_dir =
+                qsfs_admin::renamed_volume::follow(&context, &arguments.volume).await?;
             options.kit = Some(connection::kit_path(
                 &connection::state_dir(&context)?,
                 &arguments.volume,
@@ -163,27 +137,6 @@ impl ScratchVolume {
             dir,
         })
     }
-}
-
-/// Creates a locked directory, and removes the directories that killed commands have left.
-fn private_dir(parent: &Path) -> std::io::Result<(TempDir, File)> {
-    fs::create_dir_all(parent)?;
-    let one_at_a_time = File::open(parent)?;
-    one_at_a_time.lock()?;
-    for old in parent.read_dir()?.flatten().map(|entry| entry.path()) {
-        if File::open(&old).is_ok_and(|dir| dir.try_lock().is_ok())
-            && detach_dead_mount(&old.join(MOUNT_POINT)).is_ok()
-            && !mount::is_mounted(&old.join(MOUNT_POINT))
-        {
-            let _ = fs::remove_dir_all(old);
-        }
-    }
-    let dir = tempfile::Builder::new()
-        .permissions(fs::Permissions::from_mode(0o700))
-        .tempdir_in(parent)?;
-    let lock = File::open(dir.path())?;
-    lock.lock()?;
-    Ok((dir, lock))
 }
 
 /// Runs `work` until a signal arrives. The future is then dropped, which removes its temporary files and mounts.

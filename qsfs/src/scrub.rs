@@ -4,12 +4,12 @@ use crate::heal::control;
 use crate::output::{TextTable, print, print_json};
 use clap::Subcommand;
 use qsfs_admin::connection::ClusterConnection;
+use qsfs_admin::internal::ClusterChoice;
 use qsfs_admin::status_text::bad_shards_line;
 use qsfs_proto::api::RepairChange;
 use qsfs_proto::status::Status;
 use qsfs_zstor::id::BackendId;
 use serde_json::json;
-use std::path::Path;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum ScrubCommand {
@@ -31,8 +31,8 @@ pub(crate) enum ScrubCommand {
     Resume,
 }
 
-pub(crate) async fn run(command: &ScrubCommand, cluster: Option<&Path>) -> anyhow::Result<()> {
-    let connection = ClusterConnection::open(cluster)?;
+pub(crate) async fn run(command: &ScrubCommand, cluster: &ClusterChoice) -> anyhow::Result<()> {
+    let connection = cluster.connect()?;
     match command {
         ScrubCommand::Start { backend } => {
             connection.client().scrub(backend.map(BackendId)).await?;

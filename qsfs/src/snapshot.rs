@@ -5,6 +5,7 @@ use crate::units;
 use crate::volume_access::VolumeAccess;
 use anyhow::{Context as _, bail};
 use clap::Subcommand;
+use qsfs_admin::internal::ClusterChoice;
 use qsfs_admin::internal::ParseError;
 use qsfs_fs::filesystem::FsError;
 use qsfs_fs::filesystem::snapshots::{BY_DATE_NAME, SNAPSHOTS_NAME};
@@ -159,7 +160,7 @@ impl VolumeAccess {
     /// Like [`Self::session`], for a command on snapshots.
     async fn open<T>(
         &self,
-        cluster: Option<&Path>,
+        cluster: &ClusterChoice,
         read_only: bool,
         command: impl AsyncFnOnce(&Session) -> Result<T, FsError>,
     ) -> anyhow::Result<T> {
@@ -169,7 +170,7 @@ impl VolumeAccess {
 
     async fn ask(
         &self,
-        cluster: Option<&Path>,
+        cluster: &ClusterChoice,
         action: SnapshotAction,
     ) -> anyhow::Result<Snapshots> {
         let Some(client) = self.mount(cluster).await? else {
@@ -182,7 +183,7 @@ impl VolumeAccess {
 
     async fn changes(
         &self,
-        cluster: Option<&Path>,
+        cluster: &ClusterChoice,
         from: String,
         to: Option<String>,
     ) -> anyhow::Result<Vec<ChangedPath>> {
@@ -194,7 +195,7 @@ impl VolumeAccess {
     }
 
     /// Accounts for the data of the volume.
-    pub(crate) async fn space(&self, cluster: Option<&Path>) -> anyhow::Result<SpaceReport> {
+    pub(crate) async fn space(&self, cluster: &ClusterChoice) -> anyhow::Result<SpaceReport> {
         let Some(client) = self.mount(cluster).await? else {
             let command = async |session: &Session| Ok(session.space_report().await);
             return Ok(self.open(cluster, true, command).await??);
@@ -205,7 +206,7 @@ impl VolumeAccess {
     /// Creates the symlink `visible` to the list by date in the hidden directory `hidden`, unless it exists.
     async fn link_dates(
         &self,
-        cluster: Option<&Path>,
+        cluster: &ClusterChoice,
         visible: &str,
         hidden: &str,
     ) -> anyhow::Result<()> {
@@ -236,7 +237,12 @@ impl VolumeAccess {
         Ok(())
     }
 
-    async fn restore(&self, cluster: Option<&Path>, name: &str, apply: bool) -> anyhow::Result<()> {
+    async fn restore(
+        &self,
+        cluster: &ClusterChoice,
+        name: &str,
+        apply: bool,
+    ) -> anyhow::Result<()> {
         let volume = self.name();
         if self.mount(cluster).await?.is_some() {
             bail!(
@@ -261,7 +267,7 @@ impl VolumeAccess {
     }
 }
 
-pub(crate) async fn run(command: &SnapshotCommand, cluster: Option<&Path>) -> anyhow::Result<()> {
+pub(crate) async fn run(command: &SnapshotCommand, cluster: &ClusterChoice) -> anyhow::Result<()> {
     match command {
         SnapshotCommand::Create { volume, name } => {
             let name = name.clone();

@@ -7,7 +7,7 @@ use crate::exit::{CommandError, kind_of};
 use crate::output::{notice, print, print_value, printable};
 use crate::units;
 use clap::Args;
-use qsfs_admin::connection::ClusterConnection;
+use qsfs_admin::internal::ClusterChoice;
 use qsfs_admin::internal::{mirror_details, mirror_state};
 use qsfs_admin::status::{StatusAnswer, fetch, unknown_status};
 use qsfs_admin::status_text::{
@@ -19,7 +19,6 @@ use qsfs_proto::api::Freshness;
 use qsfs_proto::status::{LossBudget, Status, StatusVerdict, VolumeStatus};
 use std::fmt::Write as _;
 use std::io::IsTerminal;
-use std::path::Path;
 use std::time::Duration;
 
 /// Refresh interval of `--watch`.
@@ -40,8 +39,11 @@ pub(crate) struct StatusArguments {
 
 /// Runs `qsfs status`. Without a quorum, it prints what is known and then fails, like every command that needs
 /// a quorum.
-pub(crate) async fn run(arguments: &StatusArguments, cluster: Option<&Path>) -> anyhow::Result<()> {
-    let connection = ClusterConnection::open_for_status(cluster)?;
+pub(crate) async fn run(
+    arguments: &StatusArguments,
+    cluster: &ClusterChoice,
+) -> anyhow::Result<()> {
+    let connection = cluster.connect_for_status()?;
     loop {
         let (StatusAnswer { status, stale }, error) = match fetch(&connection).await {
             Ok(asked) => {

@@ -8,7 +8,7 @@ use crate::units;
 use anyhow::Context as _;
 use clap::Args;
 use futures::future::join_all;
-use qsfs_admin::connection::ClusterConnection;
+use qsfs_admin::internal::ClusterChoice;
 use qsfs_proto::token::JoinToken;
 use std::fs::File;
 use std::io::{self, Read as _, Seek as _, SeekFrom};
@@ -51,7 +51,10 @@ pub(crate) struct BundleArguments {
 }
 
 /// Runs `qsfs support-bundle`. What cannot be collected is replaced by the reason.
-pub(crate) async fn run(arguments: &BundleArguments, cluster: Option<&Path>) -> anyhow::Result<()> {
+pub(crate) async fn run(
+    arguments: &BundleArguments,
+    cluster: &ClusterChoice,
+) -> anyhow::Result<()> {
     let path = arguments.file.display();
     let file = File::options()
         .write(true)
@@ -94,25 +97,26 @@ pub(crate) async fn run(arguments: &BundleArguments, cluster: Option<&Path>) -> 
     ))
 }
 
-async fn output(line: &str, cluster: Option<&Path>) -> io::Result<Vec<u8>> {
+async fn output(line: &str, cluster: &ClusterChoice) -> io::Result<Vec<u8>> {
     let mut words = line.split(' ');
     let mut command = match words.next().unwrap_or_default() {
-        "qsfs" => Command::from(qsfs_admin::program::command()?),
+        "qsfs" => Command::from(cluster.command()?),
         program => Command::new(program),
     };
     command
         .args(words)
-        .envs(cluster.map(|file| (qsfs_proto::context::CONTEXT_VARIABLE, file)))
+        .envs(
+            cluster
+                .file()
+                .map(|file| (qsfs_proto::context::CONTEXT_VARIABLE, file)),
+        )
         .kill_on_drop(true);
     let output = tokio::time::timeout(COMMAND_DEADLINE, command.output()).await??;
     Ok([output.stdout, output.stderr].concat())
 }
 
-fn mount_logs(cluster: Option<&Path>) -> anyhow::Result<Vec<PathBuf>> {
-    let mounts = ClusterConnection::open(cluster)?
-        .state_dir()?
-        .join("mounts")
-        .read_dir()?;
+fn mount_logs(cluster: &ClusterChoice) -> anyhow::Result<Vec<PathBuf>> {
+    let mounts = cluster.connect()?.state_dir()?.join("mounts").read_dir()?;
     Ok(mounts
         .flatten()
         .map(|dir| dir.path().join("mount.log"))

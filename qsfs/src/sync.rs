@@ -1,8 +1,8 @@
 //! `qsfs sync`: push now, and wait until everything written before is committed.
 
 use crate::control::call_with_progress;
-use crate::write_back::{self, CommandDeadline};
 use clap::Args;
+use qsfs_admin::write_back::{self, CommandDeadline};
 use qsfs_volume::control::{Client, find, requests};
 use std::path::PathBuf;
 use std::time::Duration;

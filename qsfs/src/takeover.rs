@@ -15,6 +15,7 @@ use anyhow::{Context as _, bail};
 use clap::{Args, ValueEnum};
 use qsfs_admin::cluster_file;
 use qsfs_admin::connection::ClusterConnection;
+use qsfs_admin::internal::ClusterChoice;
 use qsfs_metad::RecoverOptions;
 use qsfs_metad::node::datadir::DataDir;
 use qsfs_proto::api::{FollowerReport, Member, MetadError, Mutation};
@@ -58,17 +59,22 @@ pub(crate) struct TakeoverArguments {
     apply: bool,
 }
 
-fn connect(data: &Path) -> anyhow::Result<ClusterConnection> {
-    ClusterConnection::without_file(cluster_file::local_admin(&data.join("metad"))?)
+fn connect(data: &Path, cluster: &ClusterChoice) -> anyhow::Result<ClusterConnection> {
+    cluster
+        .as_admin(cluster_file::local_admin(&data.join("metad"))?)
+        .connect_for_status()
 }
 
-pub(crate) async fn run(arguments: &TakeoverArguments) -> anyhow::Result<()> {
+pub(crate) async fn run(
+    arguments: &TakeoverArguments,
+    cluster: &ClusterChoice,
+) -> anyhow::Result<()> {
     let data = &arguments.data;
     let (node, ..) = DataDir::read(&data.join("metad")).context(
         "run `qsfs takeover` as root, on the machine that has the metadata node of this home",
     )?;
     let here = node.location;
-    let connection = connect(data)?;
+    let connection = connect(data, cluster)?;
     if arguments.discard_newer {
         return safe_state::discard_newer(&connection, arguments.apply).await;
     }
@@ -134,7 +140,7 @@ pub(crate) async fn run(arguments: &TakeoverArguments) -> anyhow::Result<()> {
         Err(error) => return Err(error.into()),
     };
     if arguments.apply {
-        let connection = connect(data)?;
+        let connection = connect(data, cluster)?;
         wait_for_vote(&connection, &here).await?;
         if let Some(lost) = lost.filter(|_| may_fall_back) {
             lost.fall_back(&connection).await?;

@@ -6,11 +6,11 @@ use crate::units;
 use anyhow::{Context as _, bail};
 use clap::{Args, Subcommand, ValueEnum};
 use qsfs_admin::connection::ClusterConnection;
+use qsfs_admin::internal::ClusterChoice;
+use qsfs_admin::tokens::{create, new_token};
 use qsfs_proto::api::{Mutation, Role};
 use qsfs_proto::text;
-use qsfs_proto::token::JoinToken;
 use qsfs_zstor::id::VolumeName;
-use qsfs_zstor::random::os_rng;
 use serde_json::json;
 use std::fs::File;
 use std::io::Read;
@@ -107,8 +107,8 @@ impl From<TokenRole> for Role {
     }
 }
 
-pub(crate) async fn run(command: &TokenCommand, cluster: Option<&Path>) -> anyhow::Result<()> {
-    let connection = ClusterConnection::open(cluster)?;
+pub(crate) async fn run(command: &TokenCommand, cluster: &ClusterChoice) -> anyhow::Result<()> {
+    let connection = cluster.connect()?;
     match command {
         TokenCommand::Create {
             role,
@@ -133,33 +133,6 @@ pub(crate) async fn run(command: &TokenCommand, cluster: Option<&Path>) -> anyho
             connection.apply(Mutation::RevokeToken { prefix }).await
         }
     }
-}
-
-/// Makes a token that metad does not know yet.
-async fn new_token(connection: &ClusterConnection, role: Role) -> anyhow::Result<JoinToken> {
-    let members = connection.members().await?;
-    let endpoints = members.into_iter().map(|member| member.address).collect();
-    let identity = connection.context().identity();
-    let cluster = identity.cluster();
-    let ca = identity.ca_fingerprint()?;
-    Ok(JoinToken::new(role, cluster, ca, endpoints, &mut os_rng())?)
-}
-
-/// Creates a token. metad receives only the hash of its secret.
-pub(crate) async fn create(
-    connection: &ClusterConnection,
-    role: Role,
-    ttl: Duration,
-) -> anyhow::Result<String> {
-    let token = new_token(connection, role).await?;
-    connection
-        .apply(Mutation::CreateToken {
-            hash: token.secret_hash(),
-            role,
-            ttl_ms: units::millis(ttl),
-        })
-        .await?;
-    Ok(token.to_string())
 }
 
 async fn create_for_volume(

@@ -4,7 +4,7 @@
 use crate::output::{TextTable, print, print_value, printable};
 use crate::units;
 use clap::Args;
-use qsfs_admin::connection::ClusterConnection;
+use qsfs_admin::internal::ClusterChoice;
 use qsfs_admin::status_text::shared;
 use qsfs_proto::api::ProcessReport;
 use qsfs_proto::process::REPORT_INTERVAL;
@@ -12,7 +12,6 @@ use qsfs_proto::status::{SCHEMA_VERSION, SharedMountStatus, VolumeStatus};
 use serde::Serialize;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
-use std::path::Path;
 
 #[derive(Debug, Args)]
 pub(crate) struct TopArguments {
@@ -85,8 +84,8 @@ fn rates(before: &ProcessReport, now: &ProcessReport) -> Vec<OperationRate> {
     rates.collect()
 }
 
-pub(crate) async fn run(arguments: &TopArguments, cluster: Option<&Path>) -> anyhow::Result<()> {
-    let connection = ClusterConnection::open(cluster)?;
+pub(crate) async fn run(arguments: &TopArguments, cluster: &ClusterChoice) -> anyhow::Result<()> {
+    let connection = cluster.connect()?;
     let mounts = async || {
         let mounts = connection
             .client()

@@ -5,11 +5,11 @@ mod other_namespaces;
 
 use crate::control::call_with_progress;
 use crate::exit::CommandError;
-use crate::mount_users::{self, Device, MountUser};
 use crate::units;
-use crate::write_back::{self, CommandDeadline};
 use anyhow::Context as _;
 use clap::Args;
+use qsfs_admin::mount_users::{self, Device, MountUser};
+use qsfs_admin::write_back::{self, CommandDeadline};
 use qsfs_fuse_client::fuse::{MountedVolume, detach_dead_mount};
 use qsfs_volume::control::{self, BUSY, Client, ControlError, requests};
 use std::path::{Path, PathBuf};

@@ -2,9 +2,9 @@
 
 use crate::output::{TextTable, print_json};
 use qsfs_admin::ClusterConnection;
+use qsfs_admin::internal::ClusterChoice;
 use qsfs_proto::api::{Intent, ProcessReport};
 use std::collections::BTreeSet;
-use std::path::Path;
 
 /// The version with the commit, such as `0.7.0+g1234abc`. It is set by `build.rs`.
 pub(crate) const VERSION: &str = env!("QSFS_VERSION");
@@ -43,8 +43,8 @@ pub(crate) async fn processes(
     Ok(processes)
 }
 
-pub(crate) async fn list(json: bool, cluster: Option<&Path>) -> anyhow::Result<()> {
-    let processes = processes(&ClusterConnection::open(cluster)?).await?;
+pub(crate) async fn list(json: bool, cluster: &ClusterChoice) -> anyhow::Result<()> {
+    let processes = processes(&cluster.connect()?).await?;
     if json {
         return print_json("processes", &processes);
     }

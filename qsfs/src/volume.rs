@@ -3,9 +3,8 @@
 pub(crate) mod handover;
 
 mod offsite;
-pub(crate) mod pinned;
 mod removed;
-pub(crate) mod rename;
+mod rename;
 mod retention;
 mod storage_limit;
 
@@ -18,6 +17,7 @@ use anyhow::Context as _;
 use clap::builder::BoolishValueParser;
 use clap::{Args, Subcommand};
 use qsfs_admin::connection::ClusterConnection;
+use qsfs_admin::internal::ClusterChoice;
 use qsfs_admin::internal::ParseError;
 use qsfs_admin::internal::{policy_plan, policy_summary};
 use qsfs_admin::policy;
@@ -28,7 +28,7 @@ use qsfs_zstor::id::VolumeName;
 use qsfs_zstor::placement::RequiredSurvival;
 use qsfs_zstor::policy::Geometry;
 use serde_json::{Value, json};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use removed::Removal;
@@ -215,8 +215,8 @@ pub(crate) fn parse_survive(text: &str) -> Result<RequiredSurvival, ParseError> 
     Ok(survive)
 }
 
-pub(crate) async fn run(command: &VolumeCommand, cluster: Option<&Path>) -> anyhow::Result<()> {
-    let connection = ClusterConnection::open(cluster)?;
+pub(crate) async fn run(command: &VolumeCommand, cluster: &ClusterChoice) -> anyhow::Result<()> {
+    let connection = cluster.connect()?;
     match command {
         VolumeCommand::Create(arguments) => create_and_report(&connection, arguments).await,
         VolumeCommand::List {

@@ -1,9 +1,10 @@
 //! How a command reaches a volume: through its mount on this machine, or else by opening it.
 
-use crate::volume::rename;
 use anyhow::bail;
 use clap::Args;
-use qsfs_admin::local_volume::{self, VolumeFiles};
+use qsfs_admin::internal::ClusterChoice;
+use qsfs_admin::local_volume;
+use qsfs_admin::renamed_volume;
 use qsfs_fuse_client::fuse::mounts_of;
 use qsfs_volume::control::{Client, find, requests};
 use qsfs_volume::session::Session;
@@ -47,7 +48,7 @@ pub(crate) struct VolumeAccess {
 /// this is the socket of the writer. A directory stands for the volume that it is in.
 pub(crate) async fn mount_of(
     volume: &Path,
-    cluster: Option<&Path>,
+    cluster: &ClusterChoice,
 ) -> anyhow::Result<Option<Client>> {
     let name = volume.to_string_lossy();
     if name.contains('/') || name == "." || name == ".." {
@@ -55,7 +56,7 @@ pub(crate) async fn mount_of(
         return Ok(Some(Client::new(found.socket)));
     }
     // Another cluster may have a volume of the same name.
-    let loaded = qsfs_admin::cluster_file::load(cluster);
+    let loaded = cluster.load();
     let context = loaded.ok().map(|(context, _)| context);
     let wanted = context
         .as_ref()
@@ -63,7 +64,9 @@ pub(crate) async fn mount_of(
     let roots = mounts_of(&name);
     // A mount keeps its name when its volume is renamed, and another volume may have that name now.
     let id = match (&context, name.parse()) {
-        (Some(context), Ok(name)) if !roots.is_empty() => rename::present_id(context, &name).await,
+        (Some(context), Ok(name)) if !roots.is_empty() => {
+            renamed_volume::present_id(context, &name).await
+        }
         _ => None,
     };
     let mut read_only = None;
@@ -118,7 +121,7 @@ impl VolumeAccess {
     }
 
     /// Returns the control socket of the volume's mount or S3 gateway on this machine, if there is one.
-    pub(crate) async fn mount(&self, cluster: Option<&Path>) -> anyhow::Result<Option<Client>> {
+    pub(crate) async fn mount(&self, cluster: &ClusterChoice) -> anyhow::Result<Option<Client>> {
         // A gateway can always write, but a mount may be read-only.
         match self.gateway(cluster).await {
             None => mount_of(&self.volume, cluster).await,
@@ -127,14 +130,15 @@ impl VolumeAccess {
     }
 
     /// A gateway is not in the mount table, so it is found by its state directory.
-    async fn gateway(&self, cluster: Option<&Path>) -> Option<Client> {
+    async fn gateway(&self, cluster: &ClusterChoice) -> Option<Client> {
         let state_dir = self.state_dir.clone().or_else(|| {
-            let files = VolumeFiles {
-                kit: self.kit.as_deref(),
-                state_dir: None,
+            let found = local_volume::options_in(
                 cluster,
-            };
-            let found = local_volume::options(&self.name().parse().ok()?, files).ok()?;
+                &self.name().parse().ok()?,
+                self.kit.as_deref(),
+                None,
+            )
+            .ok()?;
             crate::s3::default_state_dir(&found.context?, &self.name()).ok()
         })?;
         let client = Client::new(StateDir::new(state_dir).control_socket());
@@ -145,27 +149,19 @@ impl VolumeAccess {
     /// Opens the volume without a mount.
     pub(crate) async fn session<T>(
         &self,
-        cluster: Option<&Path>,
+        cluster: &ClusterChoice,
         read_only: bool,
         command: impl AsyncFnOnce(&Session) -> T,
     ) -> anyhow::Result<T> {
-        let files = VolumeFiles {
-            kit: self.kit.as_deref(),
-            state_dir: self.state_dir.as_deref(),
-            cluster,
+        let source = self.name().parse()?;
+        let find = |state_dir: Option<&Path>| {
+            local_volume::options_in(cluster, &source, self.kit.as_deref(), state_dir)
         };
-        let mut found = local_volume::options(&self.name().parse()?, files)?;
-
-        if let (None, Some(context)) = (files.state_dir, &found.context) {
+        let mut found = find(self.state_dir.as_deref())?;
+        if let (None, Some(context)) = (&self.state_dir, &found.context) {
             let snapshot = found.snapshot.as_deref();
-            let state_dir = rename::follow_source(context, &found.volume, snapshot).await?;
-            found = local_volume::options(
-                &self.name().parse()?,
-                VolumeFiles {
-                    state_dir: Some(&state_dir),
-                    ..files
-                },
-            )?;
+            let state_dir = renamed_volume::follow_source(context, &found.volume, snapshot).await?;
+            found = find(Some(&state_dir))?;
         }
         found.read_only |= read_only;
         let state_dir = found.state_dir.clone();

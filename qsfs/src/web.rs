@@ -1,14 +1,13 @@
 //! `qsfs web`: print a login link to the web page that every metadata node serves.
 
 use crate::output::{print, print_json};
-use qsfs_admin::connection::ClusterConnection;
+use qsfs_admin::internal::ClusterChoice;
 use qsfs_proto::ticket::LINK_LIFE_MS;
 use serde_json::json;
 use std::net::SocketAddr;
-use std::path::Path;
 
-pub(crate) async fn run(json: bool, cluster: Option<&Path>) -> anyhow::Result<()> {
-    let connection = ClusterConnection::open(cluster)?;
+pub(crate) async fn run(json: bool, cluster: &ClusterChoice) -> anyhow::Result<()> {
+    let connection = cluster.connect()?;
     // Use a stale read, because the page is needed most when there is no majority.
     let client = connection.client().stale();
     let members = client.members().await?;

@@ -1,11 +1,15 @@
 //! Keeps the list of metad nodes in the agent's configuration up to date. An agent joins through one node, and must
 //! find the others when that node is gone, also after a restart.
+//!
+//! Every change of the members grows the log, so the agent sends a report within a heartbeat, and the answer names the
+//! new members. The routine refresh is for nodes of earlier versions, and for an agent whose reports do not get through.
 
 use crate::config::{AgentConfig, AgentDir};
 use qsfs_proto::api::MetadError;
 use qsfs_proto::client::MetadClient;
 use qsfs_proto::identity::LiveIdentity;
-use qsfs_proto::internal::with_given_addresses;
+use qsfs_proto::internal::given_first;
+use qsfs_proto::ticks::next_idle_tick;
 use qsfs_zstor::id::ClientId;
 use qsfs_zstor::random::os_rng;
 use std::sync::Arc;
@@ -30,12 +34,15 @@ const ADVICE: &str = "If the cluster has moved, give the agent the address of on
 
 /// Returns a client that tries the addresses that the user has given, and those of the configuration.
 pub(crate) fn client(
+    given: &[String],
     config: &AgentConfig,
     identity: impl Into<LiveIdentity>,
 ) -> Result<MetadClient, MetadError> {
     let own = ClientId::random(&mut os_rng());
-    let client = MetadClient::new(with_given_addresses(&config.metad), identity, own)?;
-    Ok(client.with_address_advice(ADVICE.to_owned()))
+    let client = MetadClient::new(given_first(given, &config.metad), identity, own)?;
+    Ok(client
+        .with_address_advice(ADVICE.to_owned())
+        .following_members())
 }
 
 /// Task that asks metad for its nodes and saves their addresses.
@@ -84,7 +91,7 @@ impl EndpointRefresh {
                 _ => REFRESH_INTERVAL,
             };
             for pauses in 1_u32.. {
-                tokio::time::sleep(pause).await;
+                self.save_news_for(pause).await;
                 let is_due =
                     pauses >= IDLE_PAUSES && self.client.confirmed_index() != Some(applied);
                 // The answers to the agent's reports show whether the log has grown, as it does with a new member.
@@ -96,6 +103,18 @@ impl EndpointRefresh {
                     break;
                 }
             }
+        }
+    }
+
+    /// Waits, and meanwhile saves what the answers to other requests have taught the client.
+    async fn save_news_for(&mut self, pause: Duration) {
+        let mut end = std::pin::pin!(tokio::time::sleep(pause));
+        loop {
+            tokio::select! {
+                () = &mut end => return,
+                () = next_idle_tick(), if !self.has_failed_to_save => {}
+            }
+            self.save(self.client.learned_addresses().merge(&self.config.metad));
         }
     }
 

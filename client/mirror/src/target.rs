@@ -14,6 +14,7 @@ use bytes::Bytes;
 use credentials::BucketAccess;
 use futures::stream::BoxStream;
 use qsfs_link::Throttle;
+use qsfs_proto::internal::ServerTrust;
 use qsfs_zstor::id::VolumeId;
 use std::fmt;
 use std::ops::Range;
@@ -231,7 +232,7 @@ pub enum MirrorPlace {
         /// The server and the key.
         access: BucketAccess,
         /// The certificates to trust. It may be `None` if the server is reached without TLS.
-        tls: Option<Arc<rustls::ClientConfig>>,
+        tls: Option<ServerTrust>,
     },
 }
 

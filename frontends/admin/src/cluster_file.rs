@@ -1,5 +1,10 @@
 //! Finds the cluster file to use, and issues new cluster files with the authority of a local metadata node.
 
+#[doc(hidden)]
+#[expect(deprecated, reason = "the former path")]
+pub use crate::compat::replace_with;
+
+use crate::cluster_choice::ClusterChoice;
 use crate::units;
 use anyhow::Context as _;
 use qsfs_metad_storage::internal::certificate::configured_life;
@@ -7,10 +12,8 @@ use qsfs_metad_storage::internal::datadir::DataDir;
 use qsfs_proto::api::Role;
 use qsfs_proto::context::{CONTEXT_VARIABLE, Context, ContextError};
 use qsfs_proto::identity::{Identity, KeyRequest, LOCAL_ADMIN, local_admin_name};
-use qsfs_volume::certificate;
 use qsfs_volume::kit::RecoveryKit;
 use std::path::{Path, PathBuf};
-use std::sync::OnceLock;
 use std::time::Duration;
 
 /// Role and subject of the admin certificate that `qsfs metad bootstrap` creates.
@@ -24,26 +27,10 @@ pub const EXPIRED_ADVICE: &str = "for a client, create a token (`qsfs token crea
 /// Lifetime of the certificate of a local admin. It suffices for a command that waits for a drain.
 const LOCAL_ADMIN_LIFE: Duration = Duration::from_secs(12 * 3_600);
 
-/// What this process uses instead of any cluster file.
-static REPLACEMENT: OnceLock<Context> = OnceLock::new();
-
-/// Makes this process use `context` instead of any cluster file. Only the first call has an effect.
-pub fn replace_with(context: Context) {
-    REPLACEMENT.get_or_init(|| context);
-}
-
-/// Loads the cluster file and returns it with its path, or returns what [`replace_with`] has set. The clients of the
-/// returned context save the addresses that they learn in the file, or else in the user's state directory.
+/// Loads the cluster file and returns it with its path. The clients of the returned context save the addresses that
+/// they learn in the file, or else in the user's state directory.
 pub fn load(cluster: Option<&Path>) -> Result<(Context, Option<PathBuf>), ContextError> {
-    if let Some(context) = REPLACEMENT.get() {
-        return Ok((context.clone(), None));
-    }
-    let path = Context::locate(cluster)?;
-    let mut context = Context::load(&path)?.keeping_addresses_in_file(&path);
-    if let Ok(dir) = crate::connection::state_dir(&context) {
-        context = context.with_address_fallback(&dir);
-    }
-    Ok((context, Some(path)))
+    ClusterChoice::of_file(cluster).load()
 }
 
 /// Returns the path of the cluster file if the user has named one, with `--cluster` or `$QSFS_CLUSTER`.
@@ -82,22 +69,7 @@ pub fn resolve_identity(
     cluster: Option<&Path>,
     kit: Option<&RecoveryKit>,
 ) -> anyhow::Result<(Context, Option<PathBuf>)> {
-    let (context, path) = match (load(cluster), kit) {
-        (Ok(found), _) => found,
-        (Err(ContextError::NotFound(_)), Some(kit)) => return Ok((kit.context(), None)),
-        (Err(error), _) => return Err(error.into()),
-    };
-    match kit {
-        Some(kit)
-            if path.is_some() && named(cluster).is_none() && kit.cluster != context.cluster() =>
-        {
-            Ok((kit.context(), None))
-        }
-        Some(kit) if certificate::needs_kit(kit, context.identity()) => {
-            Ok((context.with_identity(kit.identity.clone()), None))
-        }
-        _ => Ok((context, path.map(std::path::absolute).transpose()?)),
-    }
+    ClusterChoice::of_file(cluster).load_for(kit)
 }
 
 /// Writes a cluster file for this role and subject, signed by the authority in the data directory of a metad.

@@ -1,6 +1,7 @@
 //! Connects commands to metad: opens the cluster file, renews its certificate, and locates the local state of
 //! its cluster.
 
+use crate::cluster_choice::ClusterChoice;
 use anyhow::Context as _;
 use qsfs_proto::api::{Member, MetadError, Mutation, Volume};
 use qsfs_proto::client::{MetadClient, Timing};
@@ -35,6 +36,10 @@ fn reads_within(read: Duration) -> Timing {
     }
 }
 
+pub(crate) fn status_timing() -> Timing {
+    reads_within(STATUS_DEADLINE)
+}
+
 fn new_client(context: &Context, timing: Timing) -> Result<MetadClient, MetadError> {
     // metad needs a client id to apply each request exactly once. This id is used only for this run.
     let own = ClientId::random(&mut os_rng());
@@ -51,27 +56,16 @@ impl ClusterConnection {
     /// Opens the cluster file. It is searched for in this order: `--cluster`, `$QSFS_CLUSTER`, the home directory,
     /// `/etc`.
     pub fn open(cluster: Option<&Path>) -> anyhow::Result<Self> {
-        Self::with_timing(cluster, Timing::default())
+        ClusterChoice::of_file(cluster).connect()
     }
 
     /// Like [`Self::open`], for commands that fall back to the stale answer of one node if no majority answers
     /// in time.
     pub fn open_for_status(cluster: Option<&Path>) -> anyhow::Result<Self> {
-        Self::with_timing(cluster, reads_within(STATUS_DEADLINE))
+        ClusterChoice::of_file(cluster).connect_for_status()
     }
 
-    fn with_timing(cluster: Option<&Path>, timing: Timing) -> anyhow::Result<Self> {
-        let (context, path) = crate::cluster_file::load(cluster)?;
-        if let Some(path) = &path {
-            context
-                .identity()
-                .check_not_ended(now_ms(), crate::cluster_file::EXPIRED_ADVICE)
-                .with_context(|| format!("cluster file {}", path.display()))?;
-        }
-        Self::of(context, timing)
-    }
-
-    fn of(context: Context, timing: Timing) -> anyhow::Result<Self> {
+    pub(crate) fn of(context: Context, timing: Timing) -> anyhow::Result<Self> {
         let client = new_client(&context, timing)?;
         Ok(Self { context, client })
     }
@@ -109,7 +103,7 @@ impl ClusterConnection {
 
     /// Like [`Self::open_for_status`], for a process that has an identity but no cluster file.
     pub fn without_file(context: Context) -> anyhow::Result<Self> {
-        Self::of(context, reads_within(STATUS_DEADLINE))
+        Self::of(context, status_timing())
     }
 
     /// Returns the addresses and the identity with which the connection was made.
@@ -167,7 +161,13 @@ impl ClusterConnection {
 /// Renews the certificate of the cluster file if renewal is due, as daemons do with their certificates. On failure the
 /// command continues: the current certificate is still valid, or the command itself reports the problem.
 pub async fn renew_if_due(cluster: Option<&Path>) {
-    let Ok((context, Some(path))) = crate::cluster_file::load(cluster) else {
+    renew_chosen_if_due(&ClusterChoice::of_file(cluster)).await;
+}
+
+/// [`renew_if_due`] for any choice of a cluster.
+#[doc(hidden)]
+pub async fn renew_chosen_if_due(cluster: &ClusterChoice) {
+    let Ok((context, Some(path))) = cluster.load() else {
         return;
     };
     let identity = context.identity();

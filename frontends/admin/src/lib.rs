@@ -4,6 +4,7 @@
 //! [`kind_of`] and [`message`]. Nothing here parses arguments or prints; warnings go to a callback of the caller.
 
 pub mod address;
+mod cluster_choice;
 pub mod cluster_file;
 mod compat;
 pub mod connection;
@@ -16,16 +17,27 @@ mod home_copy;
 pub mod internal;
 pub mod last_push;
 pub mod local_volume;
+#[doc(hidden)]
+pub mod mount_users;
 mod node_dir;
+#[doc(hidden)]
+pub mod pinned_volume;
 pub mod policy;
 pub mod program;
+#[doc(hidden)]
+pub mod renamed_volume;
 pub mod saved_kit;
 mod source;
 pub mod status;
 pub mod status_text;
 pub mod stranded;
+mod temporary_dir;
+#[doc(hidden)]
+pub mod tokens;
 pub mod units;
 pub mod volume;
+#[doc(hidden)]
+pub mod write_back;
 
 pub use connection::ClusterConnection;
 pub use error::{CommandError, kind_of, message};

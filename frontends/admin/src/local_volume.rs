@@ -1,6 +1,7 @@
 //! Finds what this machine needs to open a volume: an identity, the recovery kit and a state directory.
 
-use crate::{MountSource, cluster_file, connection, endpoints};
+use crate::cluster_choice::ClusterChoice;
+use crate::{MountSource, connection, endpoints};
 use qsfs_proto::api::MetadError;
 use qsfs_proto::clock::now_ms;
 use qsfs_proto::context::Context;
@@ -25,15 +26,30 @@ pub struct VolumeFiles<'a> {
 
 /// Returns the default options for opening `source` with these files. A snapshot is opened read-only.
 pub fn options(source: &MountSource, files: VolumeFiles<'_>) -> anyhow::Result<VolumeOptions> {
-    let kit = files.kit.map(RecoveryKit::load).transpose()?;
-    let (context, cluster_file) = cluster_file::resolve_identity(files.cluster, kit.as_ref())?;
+    options_in(
+        &ClusterChoice::of_file(files.cluster),
+        source,
+        files.kit,
+        files.state_dir,
+    )
+}
+
+/// [`options`] for any choice of a cluster.
+#[doc(hidden)]
+pub fn options_in(
+    cluster: &ClusterChoice,
+    source: &MountSource,
+    kit_file: Option<&Path>,
+    state_dir: Option<&Path>,
+) -> anyhow::Result<VolumeOptions> {
+    let kit = kit_file.map(RecoveryKit::load).transpose()?;
+    let (context, cluster_file) = cluster.load_for(kit.as_ref())?;
     let context = endpoints::with_known(context, kit.as_ref());
-    let state_dir = match files.state_dir {
+    let state_dir = match state_dir {
         Some(dir) => std::path::absolute(dir)?,
         None => connection::mount_state_dir(&connection::state_dir(&context)?, source),
     };
-    let kit = files
-        .kit
+    let kit = kit_file
         .map(Path::to_owned)
         .or_else(|| saved_kit(&context, &source.volume))
         .or_else(|| kit_of_present(&context, source, &state_dir));

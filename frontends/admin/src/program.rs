@@ -2,7 +2,6 @@
 
 use crate::CommandError;
 use qsfs_proto::ErrorKind;
-use qsfs_proto::internal::{METAD_VARIABLE, with_given_addresses};
 use std::path::{Path, PathBuf};
 use tokio::process::Command;
 
@@ -11,14 +10,9 @@ pub fn path() -> std::io::Result<PathBuf> {
     std::env::current_exe()
 }
 
-/// Returns a command that runs this program, still without arguments. It inherits the addresses of `--metad`.
+/// Returns a command that runs this program, still without arguments.
 pub fn command() -> std::io::Result<std::process::Command> {
-    let mut command = std::process::Command::new(path()?);
-    let given = with_given_addresses(&[]);
-    if !given.is_empty() {
-        command.env(METAD_VARIABLE, given.join(","));
-    }
-    Ok(command)
+    Ok(std::process::Command::new(path()?))
 }
 
 /// Returns the command `qsfs --cluster CLUSTER WORDS`. The child gets its own process group, so signals to the caller's

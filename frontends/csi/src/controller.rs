@@ -7,6 +7,7 @@ use crate::requests::{ParseParameters, class_parameters, name, page, quota_withi
 use crate::v1 as csi;
 use anyhow::{Result, bail};
 use qsfs_admin::ClusterConnection;
+use qsfs_admin::internal::ClusterChoice;
 use qsfs_admin::local_volume::VolumeFiles;
 use qsfs_admin::{local_volume, policy};
 use qsfs_proto::ErrorKind;
@@ -32,7 +33,7 @@ const LAST_PUSH_MAX: Duration = Duration::from_secs(1_800);
 #[derive(Clone)]
 pub(crate) struct Provisioner {
     pub(crate) api: KubernetesApi,
-    pub(crate) cluster: Option<PathBuf>,
+    pub(crate) cluster: ClusterChoice,
     pub(crate) dir: PathBuf,
     pub(crate) parse_parameters: ParseParameters,
 }
@@ -73,9 +74,10 @@ pub(crate) async fn open(
     source: &str,
     kit: &RecoveryKit,
     dir: &Path,
+    given_addresses: &[String],
     work: impl AsyncFnOnce(&Session) -> Result<()>,
 ) -> Result<()> {
-    let (kit, cluster) = save_kit(kit, dir)?;
+    let (kit, cluster) = save_kit(kit, dir, given_addresses)?;
     let state_dir = dir.join("state");
     let files = VolumeFiles {
         kit: Some(&kit),
@@ -93,7 +95,7 @@ pub(crate) async fn open(
 impl Provisioner {
     /// Connects to the cluster. The cluster file is read each time, because Kubernetes replaces it.
     pub(crate) fn connect(&self) -> Result<ClusterConnection> {
-        ClusterConnection::open(self.cluster.as_deref())
+        self.cluster.connect()
     }
 
     pub(crate) async fn find(&self, id: &str) -> Result<(Volume, RecoveryKit)> {

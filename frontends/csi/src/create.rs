@@ -233,6 +233,7 @@ impl Provisioner {
                 ),
                 &kit,
                 &dir.join("source"),
+                self.cluster.addresses(),
                 copy,
             )
             .await?;
@@ -241,7 +242,14 @@ impl Provisioner {
             }
             Ok(())
         };
-        open(volume.name.as_str(), &kit, &dir, fill).await?;
+        open(
+            volume.name.as_str(),
+            &kit,
+            &dir,
+            self.cluster.addresses(),
+            fill,
+        )
+        .await?;
         // Retention comes last, because it would keep the data of an attempt that has failed.
         if let Some(retain) = parameters.retain {
             let set = Mutation::SetRetention {

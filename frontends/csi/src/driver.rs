@@ -10,6 +10,7 @@ use crate::v1::{
 };
 use crate::{controller, events, mount_metrics, mounts, node, services, upkeep};
 use anyhow::{Context as _, ensure};
+use qsfs_admin::internal::ClusterChoice;
 use qsfs_web::HttpAddress;
 use std::fs;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -72,6 +73,15 @@ async fn listen(socket: &Path, replace: bool) -> anyhow::Result<UnixListener> {
 
 /// Serves until `shutdown` is cancelled. A driver that runs mounts then pushes their changes.
 pub async fn serve(options: DriverOptions, shutdown: CancellationToken) -> anyhow::Result<()> {
+    serve_with(options, Vec::new(), shutdown).await
+}
+
+/// [`serve`] that tries the `given` addresses of metad first.
+pub async fn serve_with(
+    options: DriverOptions,
+    given: Vec<String>,
+    shutdown: CancellationToken,
+) -> anyhow::Result<()> {
     let dir = std::path::absolute(&options.state_dir)?;
     let socket = &options.endpoint;
     create_private_dir(&dir)?;
@@ -81,6 +91,7 @@ pub async fn serve(options: DriverOptions, shutdown: CancellationToken) -> anyho
     let mounts = mounts::Mounts {
         dir: dir.clone(),
         cache_bytes: options.cache_limit,
+        given_addresses: given.clone(),
     };
     let mut succession = MountSuccession::default();
     if options.replace
@@ -96,7 +107,7 @@ pub async fn serve(options: DriverOptions, shutdown: CancellationToken) -> anyho
         .with_context(|| format!("listening on {}", socket.display()))?;
     let controller = controller::Provisioner {
         api: options.api.clone(),
-        cluster: options.cluster,
+        cluster: ClusterChoice::of_file(options.cluster.as_deref()).trying_first(given),
         parse_parameters: options.parse_parameters,
         dir: dir.join("controller"),
     };

@@ -16,14 +16,17 @@ pub(crate) fn create_private_dir(dir: &Path) -> anyhow::Result<()> {
         .with_context(|| format!("creating {}", dir.display()))
 }
 
-/// Writes a kit, and a cluster file with its certificate, to a directory. Returns their paths.
+/// Writes a kit, and a cluster file with its certificate, to a directory. Returns their paths. The cluster file
+/// lists the given addresses first.
 pub(crate) fn save_kit(
     kit: &qsfs_volume::kit::RecoveryKit,
     dir: &Path,
+    given_addresses: &[String],
 ) -> anyhow::Result<(PathBuf, PathBuf)> {
     let files = (dir.join("volume.kit"), dir.join("cluster.toml"));
     create_private_dir(dir)?;
     kit.save(&files.0)?;
-    kit.context().save(&files.1)?;
+    let endpoints = qsfs_proto::internal::given_first(given_addresses, &kit.endpoints);
+    kit.context().with_endpoints(endpoints).save(&files.1)?;
     Ok(files)
 }

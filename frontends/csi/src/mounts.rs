@@ -25,6 +25,8 @@ use tonic::Status;
 pub(crate) struct Mounts {
     pub(crate) dir: PathBuf,
     pub(crate) cache_bytes: u64,
+    /// The addresses of metad that mounts try before those of their kits.
+    pub(crate) given_addresses: Vec<String>,
 }
 
 /// The mount options that only shared mounts accept.
@@ -192,7 +194,7 @@ impl Mounts {
             }
         })?;
         let lock = volume.dir.lock()?;
-        let (kit, cluster) = save_kit(&volume.kit, &volume.dir.0)?;
+        let (kit, cluster) = save_kit(&volume.kit, &volume.dir.0, &self.given_addresses)?;
         volume.dir.note_shared(is_shared(&capability))?;
         let mut command = program::with_cluster(
             &cluster,

@@ -36,7 +36,11 @@ impl fmt::Display for Problem {
 /// The findings of the volume, and the critical ones of the cluster.
 pub(crate) async fn in_cluster(volume: &StagedVolume) -> Vec<Problem> {
     let status = async {
-        let connection = ClusterConnection::without_file(volume.kit.context())?;
+        let context = volume
+            .kit
+            .context()
+            .keeping_addresses_in_file(&volume.dir.cluster_file());
+        let connection = ClusterConnection::without_file(context)?;
         anyhow::Ok(tokio::time::timeout(ANSWER_MAX, connection.client().status()).await??)
     };
     match status.await {

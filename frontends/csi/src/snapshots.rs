@@ -187,7 +187,15 @@ impl Provisioner {
                         .await
                         .map_err(anyhow::Error::from_boxed)
                 };
-                match open(volume.name.as_str(), &kit, &dir, change).await {
+                match open(
+                    volume.name.as_str(),
+                    &kit,
+                    &dir,
+                    self.cluster.addresses(),
+                    change,
+                )
+                .await
+                {
                     Err(error) if qsfs_admin::kind_of(&error) == ErrorKind::Held => {}
                     done => return done,
                 }

@@ -33,7 +33,7 @@ impl VolumeDir {
         StateDir::new(self.0.join("state"))
     }
 
-    fn cluster_file(&self) -> PathBuf {
+    pub(crate) fn cluster_file(&self) -> PathBuf {
         self.0.join("cluster.toml")
     }
 

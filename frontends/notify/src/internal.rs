@@ -2,4 +2,3 @@
 
 pub use crate::settings::{NotifyArguments, NotifyChange};
 pub use crate::start::{send_test, start};
-pub use crate::trust::tls_config as system_tls_config;

@@ -18,6 +18,5 @@ mod sandbox;
 mod sender;
 mod settings;
 mod start;
-mod trust;
 mod watcher;
 mod webhook;

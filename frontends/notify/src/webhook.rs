@@ -1,17 +1,11 @@
 //! Posts JSON to a URL. Everything after the host is a secret, and appears in no message.
 
-use crate::trust;
-use anyhow::{Context as _, anyhow, ensure};
-use hyper::{HeaderMap, Request, StatusCode, Uri, header, http};
-use hyper_util::rt::TokioIo;
-use qsfs_proto::dial::first_of;
-use rustls::pki_types::ServerName;
+use anyhow::{anyhow, ensure};
+use hyper::{HeaderMap, Request, StatusCode, Uri, header};
+use qsfs_proto::internal::{HttpServer, ServerTrust};
 use std::fmt::{self, Write as _};
 use std::str::FromStr;
 use std::time::{Duration, SystemTime};
-use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::{TcpStream, lookup_host};
-use tokio_util::task::AbortOnDropHandle;
 
 /// Bounds of the pause for which a webhook can ask. A wrong header must neither cause a flood nor silence a node.
 const RETRY_AFTER_MIN_S: f64 = 1.0;
@@ -185,16 +179,16 @@ impl Webhook {
             );
         }
         let request = request.body(json)?;
-        let socket = self.connect().await.context("connecting")?;
-        let answer = if self.is_tls {
-            let name = ServerName::try_from(self.host.clone())?;
-            let connector = tokio_rustls::TlsConnector::from(trust::tls_config()?);
-            let secured = connector.connect(name, socket).await;
-            let secured = secured.map_err(trust::explain).context("starting TLS")?;
-            exchange(secured, request).await?
-        } else {
-            exchange(socket, request).await?
+        let trust = self.is_tls.then(ServerTrust::of_system).transpose()?;
+        let server = HttpServer {
+            host: &self.host,
+            port: self.port,
+            trust: trust.as_ref(),
+            class: None,
         };
+        let mut connection = server.connect().await?;
+        // The body of the answer is not read, because it may repeat the URL.
+        let (answer, _) = connection.sender.send_request(request).await?.into_parts();
         ensure!(
             answer.status.is_success(),
             HttpRefusal::new(
@@ -204,25 +198,6 @@ impl Webhook {
         );
         Ok(())
     }
-
-    /// Tries the addresses of the host side by side, so that a dead route does not use up the deadline.
-    async fn connect(&self) -> std::io::Result<TcpStream> {
-        let addresses = lookup_host((self.host.as_str(), self.port)).await?;
-        let socket = first_of(addresses, TcpStream::connect).await?;
-        socket.set_nodelay(true)?;
-        Ok(socket)
-    }
-}
-
-/// The body of the answer is not read, because it may repeat the URL.
-async fn exchange(
-    socket: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
-    request: Request<String>,
-) -> anyhow::Result<http::response::Parts> {
-    let (mut sender, connection) =
-        hyper::client::conn::http1::handshake(TokioIo::new(socket)).await?;
-    let _connection = AbortOnDropHandle::new(tokio::spawn(connection));
-    Ok(sender.send_request(request).await?.into_parts().0)
 }
 
 #[cfg(test)]

@@ -16,7 +16,8 @@ use qsfs_proto::api::{AuditAction, AuditEvent, MetadError, Role};
 use qsfs_proto::ca::CertificateAuthority;
 use qsfs_proto::identity::{Identity, local_admin_name};
 use qsfs_proto::internal::{AuthorityFacts, Signatures};
-use qsfs_proto::join::{Joiner, join};
+use qsfs_proto::internal::{JoinSettings, join_with};
+use qsfs_proto::join::Joiner;
 use qsfs_proto::token::JoinToken;
 use std::iter::repeat_n;
 use std::path::Path;
@@ -137,7 +138,11 @@ impl AuthorityReplacement {
 
 /// Makes a stopped node a member of the cluster of the token, under its former id. Does nothing if the node has
 /// followed already.
-pub async fn follow_authority(data: &Path, token: &JoinToken) -> Result<(), NodeError> {
+pub async fn follow_authority(
+    data: &Path,
+    token: &JoinToken,
+    settings: &JoinSettings,
+) -> Result<(), NodeError> {
     let present = Identity::load(&DataDir::identity_of(data))?.authority();
     let is_current = present.fingerprint == token.ca_hash();
     let dir = match DataDir::lock_node(data) {
@@ -152,7 +157,7 @@ pub async fn follow_authority(data: &Path, token: &JoinToken) -> Result<(), Node
         location: node.location.to_string(),
         address: node.advertise.clone(),
     };
-    let (identity, grant) = join(token, joiner).await?;
+    let (identity, grant) = join_with(token, joiner, settings).await?;
     identity.authority().check_not_replaced_by(&present)?;
     let Some((id, key)) = grant.metad_id.zip(grant.ca_key_pem) else {
         return Err(

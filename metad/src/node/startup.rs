@@ -30,6 +30,7 @@ pub(super) async fn open_or_rejoin(
     node: NodeFile,
     identity: Identity,
     authority: &CertificateAuthority,
+    given: &[String],
     shutdown: &CancellationToken,
 ) -> Result<(NodeFile, LiveIdentity, Core), NodeError> {
     if !dir.is_renewing() {
@@ -46,7 +47,7 @@ pub(super) async fn open_or_rejoin(
             Err(error) => return Err(error),
         }
     }
-    let (node, identity) = rejoin::rejoin(dir, &node, authority, shutdown).await?;
+    let (node, identity) = rejoin::rejoin(dir, &node, authority, given, shutdown).await?;
     let identity = LiveIdentity::new(identity);
     let core = start(dir, &node, &identity).await?;
     Ok((node, identity, core))

@@ -7,22 +7,12 @@ use crate::api::{MetadError, Secret};
 use crate::identity::{KeyRequest, write_private};
 use crate::internal::Signatures;
 use crate::tls::ShownAuthorities;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use zeroize::Zeroizing;
 
 /// Separates the keys and the signing requests in a file. PEM never contains it.
 const SEPARATOR: &str = "\0";
-
-tokio::task_local! {
-    static SAVED_IN: PathBuf;
-}
-
-/// Runs `joining`, whose join saves its keys in `file`, or uses the keys that an earlier attempt has saved there. The
-/// caller removes the file when the certificate is saved.
-pub async fn with_saved_keys<T>(file: &Path, joining: impl Future<Output = T>) -> T {
-    SAVED_IN.scope(file.to_owned(), joining).await
-}
 
 /// A key of each kind, because only the first handshake shows which signatures the cluster has.
 pub(super) struct JoinKeys {
@@ -32,13 +22,16 @@ pub(super) struct JoinKeys {
 }
 
 impl JoinKeys {
-    pub(super) fn new(shown: Arc<ShownAuthorities>) -> Result<Self, MetadError> {
-        let file = SAVED_IN.try_with(PathBuf::clone).ok();
-        let [ecdsa, ml_dsa] = match file.as_deref().and_then(load) {
+    /// Uses the keys that an earlier attempt has saved in `file`, or else saves new ones there.
+    pub(super) fn new(
+        shown: Arc<ShownAuthorities>,
+        file: Option<&Path>,
+    ) -> Result<Self, MetadError> {
+        let [ecdsa, ml_dsa] = match file.and_then(load) {
             Some(saved) => saved,
             None => {
                 let keys = [create(Signatures::Ecdsa)?, create(Signatures::MlDsa)?];
-                file.map_or(Ok(()), |file| save(&file, &keys))?;
+                file.map_or(Ok(()), |file| save(file, &keys))?;
                 keys
             }
         };

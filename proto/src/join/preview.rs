@@ -1,6 +1,7 @@
 //! Asks the cluster what a machine must know before it uses its token.
 
 use super::{DEADLINES, JoinStub, call_any_endpoint};
+use crate::addresses::given_first;
 use crate::api::MetadError;
 use crate::internal::{JoinPreview, PreviewRequest};
 use crate::tls::grpc_join_config;
@@ -8,7 +9,12 @@ use crate::token::JoinToken;
 use crate::wire::{Wire as _, pb};
 
 /// Checks that the token can still be used, and lets the leader connect to `addresses`. The token stays unused.
-pub async fn preview(token: &JoinToken, addresses: &[String]) -> Result<JoinPreview, MetadError> {
+/// The addresses in `given` are tried before those of the token.
+pub async fn preview(
+    token: &JoinToken,
+    addresses: &[String],
+    given: &[String],
+) -> Result<JoinPreview, MetadError> {
     let (config, _) = grpc_join_config(token.ca_hash())
         .map_err(|error| MetadError::Unreachable(error.to_string()))?;
     let call = |mut stub: JoinStub| {
@@ -19,5 +25,11 @@ pub async fn preview(token: &JoinToken, addresses: &[String]) -> Result<JoinPrev
         let request: pb::PreviewRequest = request.to_wire();
         async move { stub.preview(request).await }
     };
-    call_any_endpoint(token, config, &call, DEADLINES).await
+    call_any_endpoint(
+        &given_first(given, token.endpoints()),
+        config,
+        &call,
+        DEADLINES,
+    )
+    .await
 }

@@ -4,7 +4,7 @@ use super::scripted_node::{TIMING, Tamper, TestCluster, TestNode, revoke};
 use crate::api::{MetadError, Role};
 use crate::client::{MetadClient, Timing};
 use crate::identity::Identity;
-use crate::join::{JoinDeadlines, Joiner, join_within};
+use crate::join::{JoinDeadlines, JoinSettings, Joiner, join_within};
 use crate::token::JoinToken;
 use crate::watch::{Change, WatchEvent, WatchRequest};
 use qsfs_zstor::id::{AgentId, ClientId, VolumeId};
@@ -186,7 +186,11 @@ async fn join_through(cluster: &TestCluster, address: &str) -> Result<(), MetadE
         whole: CALL,
         attempt: Duration::from_millis(700),
     };
-    let ended = timeout(HUNG, join_within(&token, joiner, deadlines)).await;
+    let ended = timeout(
+        HUNG,
+        join_within(&token, joiner, &JoinSettings::default(), deadlines),
+    )
+    .await;
     ended.expect("joining ends").map(drop)
 }
 

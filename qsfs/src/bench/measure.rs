@@ -8,6 +8,7 @@ use super::{BenchMount, TimeBudget, sizes};
 use crate::{exit, units};
 use anyhow::{Context as _, bail};
 use indicatif::ProgressBar;
+use qsfs_admin::internal::ClusterChoice;
 use qsfs_volume::control::{FileInfo, requests};
 use qsfs_volume::store::layout::{DatafileName, Stage, StateDir};
 use qsfs_zstor::id::{DatafileId, Stream};
@@ -42,7 +43,7 @@ impl BenchRun<'_> {
     pub(super) async fn measure(
         &mut self,
         bytes_max: u64,
-        cluster: Option<&Path>,
+        cluster: &ClusterChoice,
     ) -> anyhow::Result<()> {
         self.spinner.set_message("connecting");
         let connect = async {

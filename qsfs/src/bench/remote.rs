@@ -8,6 +8,7 @@ use super::workloads::TimedWork;
 use anyhow::Context as _;
 use futures::future::{join_all, try_join_all};
 use futures::{StreamExt as _, stream};
+use qsfs_admin::internal::ClusterChoice;
 use qsfs_proto::api::{Intent, Verdict};
 use qsfs_volume::backends::{Backends, ZdbConnector};
 use qsfs_volume::cluster::Cluster;
@@ -18,7 +19,6 @@ use qsfs_volume::store::layout::StateDir;
 use qsfs_zstor::id::{ClientId, DatafileId, LocationName};
 use qsfs_zstor::random::os_rng;
 use std::collections::BTreeMap;
-use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::time::{timeout, timeout_at};
@@ -36,9 +36,9 @@ pub(super) struct BenchConnection {
 }
 
 impl BenchConnection {
-    pub(super) async fn open(report: &Report, cluster: Option<&Path>) -> anyhow::Result<Self> {
+    pub(super) async fn open(report: &Report, cluster: &ClusterChoice) -> anyhow::Result<Self> {
         let (connection, kit) =
-            qsfs_admin::stranded::connect(&StateDir::new(&report.state_dir), cluster)?;
+            qsfs_admin::stranded::connect_in(cluster, &StateDir::new(&report.state_dir))?;
         let tls = qsfs_proto::tls::client_config(connection.context().identity())?;
         let metad = Arc::new(
             connection

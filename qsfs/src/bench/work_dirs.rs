@@ -1,8 +1,8 @@
 //! The two temporary directories of `qsfs bench`, and the blocking work in them.
 
 use super::workloads::Stop;
-use crate::write_back;
 use anyhow::Context as _;
+use qsfs_admin::write_back;
 use qsfs_zstor::random::os_random;
 use std::fs::{self, DirBuilder};
 use std::io;

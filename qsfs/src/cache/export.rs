@@ -7,6 +7,7 @@ use crate::output::{TextTable, print, print_json};
 use crate::units;
 use anyhow::{Context as _, bail};
 use clap::Args;
+use qsfs_admin::internal::ClusterChoice;
 use qsfs_disk::media::{DiskMedia, Media};
 use qsfs_proto::ErrorKind;
 use qsfs_proto::internal::VolumeFork;
@@ -60,7 +61,10 @@ struct EpochExport {
     _scratch: TempDir,
 }
 
-pub(crate) async fn run(arguments: &ExportArguments, cluster: Option<&Path>) -> anyhow::Result<()> {
+pub(crate) async fn run(
+    arguments: &ExportArguments,
+    cluster: &ClusterChoice,
+) -> anyhow::Result<()> {
     if let Some(kit) = &arguments.kit {
         return run_with_kit(arguments, kit, cluster).await;
     }
@@ -139,13 +143,10 @@ pub(crate) async fn run(arguments: &ExportArguments, cluster: Option<&Path>) -> 
 async fn run_with_kit(
     arguments: &ExportArguments,
     path: &Path,
-    cluster: Option<&Path>,
+    cluster: &ClusterChoice,
 ) -> anyhow::Result<()> {
     let kit = RecoveryKit::load(path)?;
-    let reader = ForkReader::new(
-        qsfs_admin::stranded::connect_with(&kit, cluster)?.context(),
-        &kit,
-    )?;
+    let reader = ForkReader::new(cluster.connect_with_kit(&kit)?.context(), &kit)?;
     let mut found = load_pushed(&reader, &forks::stranded(&reader).await?, &[]).await?;
     if let Some(target) = &arguments.to {
         let target = create_target(target)?;
@@ -198,10 +199,10 @@ fn private_scratch() -> anyhow::Result<TempDir> {
 async fn with_pushed(
     mut local: Vec<EpochExport>,
     state: &StateDir,
-    cluster: Option<&Path>,
+    cluster: &ClusterChoice,
 ) -> anyhow::Result<Vec<EpochExport>> {
     let asked = async {
-        let (connection, kit) = qsfs_admin::stranded::connect(state, cluster)?;
+        let (connection, kit) = qsfs_admin::stranded::connect_in(cluster, state)?;
         let reader = ForkReader::new(connection.context(), &kit)?;
         anyhow::Ok((forks::stranded(&reader).await?, reader))
     };
@@ -279,7 +280,7 @@ async fn note_exported(
     found: &[EpochExport],
     state: &StateDir,
     is_unmounted: bool,
-    cluster: Option<&Path>,
+    cluster: &ClusterChoice,
 ) -> anyhow::Result<()> {
     // The part on the backends may have left files to the local part, and the other way round.
     let is_complete = |epoch| {
@@ -297,7 +298,7 @@ async fn note_exported(
         }
     }
     match is_unmounted {
-        true => qsfs_admin::stranded::report(state, cluster).await,
+        true => qsfs_admin::stranded::report_in(cluster, state).await,
         false => Ok(()),
     }
 }
@@ -338,7 +339,7 @@ async fn export(
     media: &Arc<dyn Media>,
     state: &StateDir,
     target: &Path,
-    cluster: Option<&Path>,
+    cluster: &ClusterChoice,
 ) -> anyhow::Result<()> {
     let target = create_target(target)?;
     let remote = |changed: &ChangedFile| changed.remote_bytes > 0;
@@ -366,8 +367,8 @@ async fn export(
 
 /// Connects to the backends to fetch data that is not stored locally. The key comes from the state directory,
 /// and so does the identity if there is no cluster file.
-async fn connect(state: &StateDir, cluster: Option<&Path>) -> anyhow::Result<ExportConnection> {
-    let (connection, kit) = qsfs_admin::stranded::connect(state, cluster)?;
+async fn connect(state: &StateDir, cluster: &ClusterChoice) -> anyhow::Result<ExportConnection> {
+    let (connection, kit) = qsfs_admin::stranded::connect_in(cluster, state)?;
     Ok(ExportConnection::open(connection.context(), &kit).await?)
 }
 

@@ -7,7 +7,8 @@ use crate::units;
 use anyhow::{Context as _, bail, ensure};
 use clap::Args;
 use qsfs_admin::connection::ClusterConnection;
-use qsfs_admin::stranded::{connect, report};
+use qsfs_admin::internal::ClusterChoice;
+use qsfs_admin::stranded::{connect_in, report_in};
 use qsfs_proto::api::{MetadError, Mutation};
 use qsfs_volume::error::MountError;
 use qsfs_volume::internal::{queue_bytes, queue_dir, stranded_trees};
@@ -15,7 +16,7 @@ use qsfs_volume::state::{ClientFile, lock};
 use qsfs_volume::store::layout::StateDir;
 use qsfs_volume::stranded;
 use qsfs_zstor::id::{ClientId, VolumeName};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 /// Arguments of `qsfs cache discard`.
 #[derive(Debug, Args)]
@@ -41,7 +42,7 @@ pub(crate) struct DiscardArguments {
 
 pub(super) async fn discard(
     arguments: &DiscardArguments,
-    cluster: Option<&Path>,
+    cluster: &ClusterChoice,
 ) -> anyhow::Result<()> {
     match (&arguments.state_dir, &arguments.volume, arguments.client) {
         (Some(dir), ..) => {
@@ -52,17 +53,9 @@ pub(super) async fn discard(
                 false => delete(&state, cluster, arguments.apply).await,
             }
         }
-        (None, Some(name), None) => {
-            delete_pushed(&ClusterConnection::open(cluster)?, name, arguments.apply).await
-        }
+        (None, Some(name), None) => delete_pushed(&cluster.connect()?, name, arguments.apply).await,
         (None, Some(name), Some(client)) => {
-            end_finding(
-                &ClusterConnection::open(cluster)?,
-                name,
-                client,
-                arguments.apply,
-            )
-            .await
+            end_finding(&cluster.connect()?, name, client, arguments.apply).await
         }
         _ => bail!("give --state-dir or --volume"),
     }
@@ -94,14 +87,14 @@ async fn delete_pushed(
 /// Deletes the stranded data on the backends that was exported with this state directory. Returns whether there is any.
 async fn delete_exported(
     state: &StateDir,
-    cluster: Option<&Path>,
+    cluster: &ClusterChoice,
     apply: bool,
 ) -> anyhow::Result<bool> {
     let exported = forks::exported(state);
     if exported.is_empty() {
         return Ok(false);
     }
-    let (connection, kit) = connect(state, cluster)?;
+    let (connection, kit) = connect_in(cluster, state)?;
     let mut journals = forks::newest_journals(&connection, kit.volume_id).await?;
     journals.retain(|journal| exported.contains(journal));
     if !journals.is_empty() {
@@ -145,7 +138,7 @@ async fn end_finding(
     print_plan(&plan, apply)
 }
 
-async fn delete(state: &StateDir, cluster: Option<&Path>, apply: bool) -> anyhow::Result<()> {
+async fn delete(state: &StateDir, cluster: &ClusterChoice, apply: bool) -> anyhow::Result<()> {
     let root = state.root().display();
     let file = ClientFile::load(state)?
         .with_context(|| format!("{root} is not the state directory of a mount"))?;
@@ -173,7 +166,7 @@ async fn delete(state: &StateDir, cluster: Option<&Path>, apply: bool) -> anyhow
             !stranded::has_unpushed(state)?,
             "nothing was kept aside in {root}. Its next mount pushes its changes; after a takeover, unmount it first"
         );
-        report(state, cluster).await?;
+        report_in(cluster, state).await?;
         return print("nothing to discard\n");
     }
     if apply {
@@ -183,7 +176,7 @@ async fn delete(state: &StateDir, cluster: Option<&Path>, apply: bool) -> anyhow
         stranded::discard(state)?;
         if unmounted.is_some() {
             // The kind is dropped, because exit code 13 would say that nothing was discarded.
-            report(state, cluster)
+            report_in(cluster, state)
                 .await
                 .map_err(|error| anyhow::anyhow!(qsfs_admin::message(&error)))?;
         }
@@ -203,13 +196,13 @@ async fn delete(state: &StateDir, cluster: Option<&Path>, apply: bool) -> anyhow
 async fn delete_queue(
     state: &StateDir,
     bytes: u64,
-    cluster: Option<&Path>,
+    cluster: &ClusterChoice,
     apply: bool,
 ) -> anyhow::Result<()> {
     if apply {
         let queue = queue_dir(state);
         std::fs::remove_dir_all(&queue).with_context(|| format!("deleting {}", queue.display()))?;
-        report(state, cluster)
+        report_in(cluster, state)
             .await
             .map_err(|error| anyhow::anyhow!(qsfs_admin::message(&error)))?;
     }
@@ -226,9 +219,9 @@ async fn delete_queue(
 async fn is_superseded(
     state: &StateDir,
     file: &ClientFile,
-    cluster: Option<&Path>,
+    cluster: &ClusterChoice,
 ) -> anyhow::Result<bool> {
-    let (connection, kit) = connect(state, cluster)?;
+    let (connection, kit) = connect_in(cluster, state)?;
     match connection.client().volume_by_id(kit.volume_id).await {
         Err(MetadError::NoSuchVolume(_)) => Ok(true),
         volume => Ok(volume?.epoch > file.epoch()),

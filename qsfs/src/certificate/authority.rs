@@ -6,6 +6,7 @@ use crate::units;
 use anyhow::{Context as _, bail};
 use clap::Args;
 use qsfs_admin::CommandError;
+use qsfs_admin::internal::ClusterChoice;
 use qsfs_admin::internal::IDENTITY_DIR;
 use qsfs_metad::internal::{AuthorityReplacement, follow_authority};
 use qsfs_metad::node::datadir::DataDir;
@@ -56,7 +57,7 @@ struct LocalCertificate {
 
 impl MachineArguments {
     /// Finds the certificates of this machine, that of a metadata node first.
-    fn certificates(&self, cluster: Option<&Path>) -> anyhow::Result<Vec<LocalCertificate>> {
+    fn certificates(&self, cluster: &ClusterChoice) -> anyhow::Result<Vec<LocalCertificate>> {
         let mut dirs = self.data.clone();
         if dirs.is_empty() {
             dirs.extend([crate::metad::DATA_DIR, crate::agent::DATA_DIR].map(PathBuf::from));
@@ -67,7 +68,7 @@ impl MachineArguments {
             .iter()
             .map(|dir| dir.join(crate::metad::CLUSTER_FILE))
             .collect();
-        files.extend(Context::locate(cluster));
+        files.extend(Context::locate(cluster.file()));
         files.dedup();
         let mut found = Vec::new();
         for path in dirs {
@@ -102,13 +103,21 @@ impl LocalCertificate {
         Ok(())
     }
 
-    async fn follow_token(&self, token: &JoinToken) -> anyhow::Result<()> {
+    async fn follow_token(&self, token: &JoinToken, cluster: &ClusterChoice) -> anyhow::Result<()> {
         let text = token.to_string();
         match token.role() {
-            Role::Metad => follow_authority(&self.path, token).await?,
-            Role::Agent => drop(qsfs_agent::renew_certificate(&self.path, Some(&text)).await?),
+            Role::Metad => follow_authority(&self.path, token, &cluster.join_settings()).await?,
+            Role::Agent => drop(
+                qsfs_agent::internal::renew_certificate_with(
+                    &self.path,
+                    Some(&text),
+                    cluster.addresses(),
+                )
+                .await?,
+            ),
             Role::Client | Role::Admin => {
-                drop(super::renew_cluster_file(Some(&self.path), Some(&text), None).await?)
+                let own_file = cluster.with_file(Some(self.path.clone()));
+                drop(super::renew_cluster_file(&own_file, Some(&text), None).await?)
             }
         }
         Ok(())
@@ -138,7 +147,7 @@ impl LocalCertificate {
 
 pub(super) async fn replace(
     arguments: &ReplaceArguments,
-    cluster: Option<&Path>,
+    cluster: &ClusterChoice,
 ) -> anyhow::Result<()> {
     let mut others = arguments.machine.certificates(cluster)?;
     let mut nodes = others
@@ -188,7 +197,7 @@ pub(super) async fn replace(
 
 pub(super) async fn follow(
     arguments: &FollowArguments,
-    cluster: Option<&Path>,
+    cluster: &ClusterChoice,
 ) -> anyhow::Result<()> {
     let mut tokens = parse_tokens(&crate::token::read_file(&arguments.token_file)?)?;
     let first = tokens.first().ok_or(TokenError::NotAToken)?.clone();
@@ -216,7 +225,7 @@ pub(super) async fn follow(
         match (token.map(|at| tokens.remove(at)), node) {
             // A metadata node has its new certificate before it has finished following.
             (Some(token), _) if role == Role::Metad || !is_current => {
-                found.follow_token(&token).await?
+                found.follow_token(&token, cluster).await?
             }
             _ if is_current => {}
             (_, Some(node)) if role != Role::Metad => found.follow_node(node)?,

@@ -7,12 +7,12 @@ use crate::output::{TextTable, print_plan, print_value, printable};
 use crate::units;
 use anyhow::{anyhow, bail};
 use qsfs_admin::connection::ClusterConnection;
+use qsfs_admin::internal::ClusterChoice;
 use qsfs_proto::ErrorKind;
 use qsfs_proto::api::{KnownClient, Mutation, ProcessReport, Role};
 use qsfs_proto::status::SCHEMA_VERSION;
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
-use std::path::Path;
 use std::time::{Duration, Instant};
 
 /// Time limit for all running agents to confirm a fence.
@@ -31,8 +31,8 @@ fn mounts(processes: &[ProcessReport], name: &str) -> Vec<String> {
     mounts.into_iter().collect()
 }
 
-pub(super) async fn list(json: bool, cluster: Option<&Path>) -> anyhow::Result<()> {
-    let connection = ClusterConnection::open(cluster)?;
+pub(super) async fn list(json: bool, cluster: &ClusterChoice) -> anyhow::Result<()> {
+    let connection = cluster.connect()?;
     let metad = connection.client();
     let volumes = metad.volumes().await?;
     let processes = metad.processes().await?;
@@ -121,9 +121,9 @@ pub(super) async fn run(
     wanted: &str,
     keep_kits: bool,
     apply: bool,
-    cluster: Option<&Path>,
+    cluster: &ClusterChoice,
 ) -> anyhow::Result<()> {
-    let connection = ClusterConnection::open(cluster)?;
+    let connection = cluster.connect()?;
     let clients = connection.client().clients().await?;
     let processes = connection.client().processes().await?;
     let client = find(&clients, wanted).map_err(|error| {

@@ -352,7 +352,7 @@ async fn join(
         MemberKind::Agent => ("agent", Role::Agent),
         MemberKind::Metad | MemberKind::Mount | MemberKind::Gateway => ("metad", Role::Metad),
     };
-    let token = crate::token::create(connection, role, TOKEN_TTL).await?;
+    let token = qsfs_admin::tokens::create(connection, role, TOKEN_TTL).await?;
     let mut command = qsfs_command(layout, member)?;
     command
         .args([noun, "join", "--token-file", "-", "--name", &member.name])

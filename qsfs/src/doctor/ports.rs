@@ -171,7 +171,8 @@ pub(super) async fn reach_nodes(
         },
         Err(error) => {
             let known = connection.context().known_addresses();
-            let known = qsfs_proto::internal::with_given_addresses(&known);
+            let known =
+                qsfs_proto::internal::given_first(connection.context().given_addresses(), &known);
             let tried = known.iter().map(async |address| {
                 let fault = prober.diagnose(address).await.err()?;
                 Some(format!("metad does not answer at {address}: {fault}"))

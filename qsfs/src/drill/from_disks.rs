@@ -3,20 +3,20 @@
 use super::kit_mount::KitMount;
 use super::{DrillArguments, compare};
 use crate::disks::GivenDisks;
-use crate::scratch::{LiveMount, MOUNT_POINT, TemporaryDir};
+use crate::scratch::{LiveMount, MOUNT_POINT};
 use anyhow::Context as _;
+use qsfs_admin::internal::ClusterChoice;
 use qsfs_proto::api::DrillResult;
-use std::path::Path;
 
 /// Needs no cluster. If the volume is mounted on this machine, the disks are compared with that mount.
 pub(super) async fn rehearse(
     arguments: &DrillArguments,
-    cluster: Option<&Path>,
+    cluster: &ClusterChoice,
 ) -> anyhow::Result<DrillResult> {
     let volume = &arguments.volume;
     let kit = volume.kit.as_deref().context("--from needs --kit")?;
     let given = GivenDisks::find(kit, &arguments.from, arguments.credentials.as_deref())?;
-    let scratch = TemporaryDir::for_disks(None, &given)?;
+    let scratch = crate::scratch::dir_for_disks(None, &given)?;
     let (source, live) = match volume.state {
         Some(state) => (format!("{}@{state}", volume.volume), None),
         None => {

@@ -26,6 +26,8 @@ impl KitMount {
             .context()
             .save(&cluster_file)?;
         let mut command = Self::command(home)?;
+        let given = scratch.context.given_addresses().iter();
+        command.args(given.map(|address| format!("--metad={address}")));
         command.arg("--cluster").arg(cluster_file);
         command.arg(scratch.source());
         command.args(options.retained_state.map(|_| "-oretained"));
@@ -42,13 +44,8 @@ impl KitMount {
     /// cluster file nor its saved addresses can help.
     pub(super) fn command(home: &Path) -> std::io::Result<Command> {
         let mut command = program::command()?;
-        // These are the addresses that the user has given with `--metad`.
-        let given: Vec<_> = (command.get_envs())
-            .filter_map(|(name, value)| Some((name.to_owned(), value?.to_owned())))
-            .collect();
         command
             .env_clear()
-            .envs(given)
             .envs(std::env::var_os("PATH").map(|path| ("PATH", path)))
             .env("HOME", home)
             .args(["mount", "--foreground", "--report-start", "--metrics=off"])

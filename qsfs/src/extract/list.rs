@@ -3,7 +3,6 @@
 use super::{ExtractArguments, state_json};
 use crate::disks::{GivenDisks, failure};
 use crate::output::{TextTable, print, print_json};
-use crate::scratch::TemporaryDir;
 use crate::units;
 use qsfs_fs::namespace::{Attributes, Time};
 use qsfs_proto::clock::format_rfc3339;
@@ -66,7 +65,7 @@ fn print_items(heading: &str, items: &[ListedItem]) -> anyhow::Result<()> {
 }
 
 pub(super) async fn run(arguments: &ExtractArguments, given: GivenDisks) -> anyhow::Result<()> {
-    let scratch = TemporaryDir::for_disks(None, &given)?;
+    let scratch = crate::scratch::dir_for_disks(None, &given)?;
     let disks = given.open(scratch.path())?;
     let volume = disks.open_state(arguments.state, false).await?;
     arguments.say(&disks.describe(&volume))?;

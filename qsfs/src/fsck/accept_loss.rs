@@ -8,6 +8,7 @@ use crate::units;
 use crate::volume_access::{VolumeAccess, epoch_of_mount};
 use anyhow::Context as _;
 use clap::Args;
+use qsfs_admin::internal::ClusterChoice;
 use qsfs_admin::{ClusterConnection, CommandError};
 use qsfs_proto::ErrorKind;
 use qsfs_proto::api::Intent;
@@ -17,7 +18,7 @@ use qsfs_recovery::internal::FsckOutcome;
 use qsfs_volume::control::requests;
 use qsfs_volume::internal::{AcceptLossError, AcceptedLoss, LossConsent, gone_backends};
 use qsfs_zstor::id::{DatafileId, Epoch, Stream};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 /// The first version of the program that can read a volume with lost ranges.
 const MARKING_VERSION: [u64; 2] = [0, 10];
@@ -227,7 +228,7 @@ impl AcceptArguments {
         let name = &scratch.options.volume;
         let dir = match &self.state_dir {
             Some(dir) => dir.clone(),
-            None => crate::volume::rename::follow(&scratch.context, name).await?,
+            None => qsfs_admin::renamed_volume::follow(&scratch.context, name).await?,
         };
         if self.without_copies || epoch_of_mount(&dir) >= Some(epoch_of_contents(scratch).await?) {
             return Ok(());
@@ -243,7 +244,7 @@ impl AcceptArguments {
     pub(super) async fn around(
         &self,
         scratch: &ScratchVolume,
-        cluster: Option<&Path>,
+        cluster: &ClusterChoice,
         copies: Option<&GivenCopies>,
         check: impl AsyncFn() -> anyhow::Result<FsckOutcome>,
     ) -> anyhow::Result<FsckOutcome> {
@@ -351,7 +352,7 @@ impl AcceptArguments {
         &self,
         scratch: &ScratchVolume,
         access: &VolumeAccess,
-        cluster: Option<&Path>,
+        cluster: &ClusterChoice,
         consent: &LossConsent,
     ) -> anyhow::Result<AcceptedLoss> {
         let name = access.name();
@@ -389,7 +390,7 @@ impl AcceptArguments {
     async fn accept(
         &self,
         scratch: &ScratchVolume,
-        cluster: Option<&Path>,
+        cluster: &ClusterChoice,
         consent: &LossConsent,
     ) -> anyhow::Result<()> {
         let access = VolumeAccess::new(

@@ -3,7 +3,7 @@
 use crate::disks::GivenDisks;
 use crate::output::printable;
 use crate::progress;
-use crate::scratch::{ScratchVolume, TemporaryDir};
+use crate::scratch::ScratchVolume;
 use anyhow::Context as _;
 use clap::Args;
 use qsfs_admin::history::{StateName, find_state};
@@ -47,7 +47,7 @@ impl RestoreArguments {
         let Some(given) = self.find(scratch)? else {
             return check().await;
         };
-        let dir = TemporaryDir::for_disks(Some(scratch.dir.path()), &given)?;
+        let dir = crate::scratch::dir_for_disks(Some(scratch.dir.path()), &given)?;
         let sources = given.open(dir.path())?;
         let mut metad = scratch.context.client(ClientId::random(&mut os_rng()))?;
         // Only the state itself lists the datafiles whose loss was accepted.

@@ -7,7 +7,8 @@ use crate::volume_access::VolumeAccess;
 use crate::{progress, units};
 use anyhow::{Context as _, bail, ensure};
 use clap::Args;
-use qsfs_admin::{ClusterConnection, connection, endpoints};
+use qsfs_admin::internal::ClusterChoice;
+use qsfs_admin::{connection, endpoints};
 use qsfs_proto::api::Role;
 use qsfs_volume::control::{Progress, requests};
 use qsfs_volume::kit::RecoveryKit;
@@ -37,7 +38,10 @@ pub(crate) struct ReencryptArguments {
     new_kit: Option<PathBuf>,
 }
 
-pub(super) async fn run(arguments: &RotateArguments, cluster: Option<&Path>) -> anyhow::Result<()> {
+pub(super) async fn run(
+    arguments: &RotateArguments,
+    cluster: &ClusterChoice,
+) -> anyhow::Result<()> {
     let Some(mount) = arguments.volume.mount(cluster).await? else {
         let command = async |session: &Session| {
             rotate(arguments, session.local().dir(), cluster, async |path| {
@@ -87,12 +91,13 @@ pub(super) async fn run(arguments: &RotateArguments, cluster: Option<&Path>) -> 
 async fn rotate(
     arguments: &RotateArguments,
     state_dir: &StateDir,
-    cluster: Option<&Path>,
+    cluster: &ClusterChoice,
     use_kit: impl AsyncFnOnce(PathBuf) -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
     let mut kit = RecoveryKit::load(&state_dir.kit())?.rotated();
     // A kit alone is enough, so there may be no cluster file.
-    let connection = ClusterConnection::open(cluster)
+    let connection = cluster
+        .connect()
         .ok()
         .filter(|connection| connection.context().cluster() == kit.cluster);
     if let Some(connection) = &connection {
@@ -132,7 +137,7 @@ async fn rotate(
 
 pub(super) async fn reencrypt(
     arguments: &ReencryptArguments,
-    cluster: Option<&Path>,
+    cluster: &ClusterChoice,
 ) -> anyhow::Result<()> {
     const VERB: &str = "re-encrypting";
     let volume = &arguments.volume;
@@ -188,7 +193,7 @@ pub(super) async fn reencrypt(
 fn write_retiring_kit(
     wanted: Option<&Path>,
     state_dir: &StateDir,
-    cluster: Option<&Path>,
+    cluster: &ClusterChoice,
 ) -> anyhow::Result<String> {
     let kit = RecoveryKit::load(&state_dir.kit())?;
     if kit.key.generations().count() == 1 {
@@ -198,7 +203,7 @@ fn write_retiring_kit(
         kit.key.retired().count > 0,
         "the mount is of an earlier version, which retires no keys"
     );
-    if let Ok(connection) = ClusterConnection::open(cluster) {
+    if let Ok(connection) = cluster.connect() {
         let copy = connection::kit_path(&connection.state_dir()?, &kit.volume);
         if let Ok(saved) = RecoveryKit::load(&copy) {
             saved.with_retired_of(&kit).update_copy(&copy)?;

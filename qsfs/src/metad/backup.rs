@@ -7,6 +7,7 @@ use crate::recover::source::{LabelKeys, Sources, fetch_backup};
 use crate::units;
 use clap::{Args, Subcommand};
 use qsfs_admin::cluster_file::ADMIN;
+use qsfs_admin::internal::ClusterChoice;
 use qsfs_metad::backup::{self, BackupFacts};
 use qsfs_metad::internal::AuthorityReplacement;
 use qsfs_metad::label::ClusterLabel;
@@ -70,7 +71,7 @@ pub(crate) struct RestoreArguments {
     apply: bool,
 }
 
-pub(crate) async fn run(command: BackupCommand, cluster: Option<&Path>) -> anyhow::Result<()> {
+pub(crate) async fn run(command: BackupCommand, cluster: &ClusterChoice) -> anyhow::Result<()> {
     match command {
         BackupCommand::Backup { data, to } => {
             let facts = backup::take(&data, &to).await?;
@@ -127,7 +128,7 @@ fn loss_warning(applied: u64, time_ms: u64) -> String {
     )
 }
 
-async fn restore(arguments: RestoreArguments, cluster: Option<&Path>) -> anyhow::Result<()> {
+async fn restore(arguments: RestoreArguments, cluster: &ClusterChoice) -> anyhow::Result<()> {
     let mut file = arguments.file.unwrap_or_default();
     let scratch = tempfile::Builder::new()
         .permissions(PermissionsExt::from_mode(0o700))
@@ -209,7 +210,7 @@ pub(crate) async fn apply(
     backup: PathBuf,
     node: &super::NodeArguments,
     keys: &LabelKeys,
-    cluster: Option<&Path>,
+    cluster: &ClusterChoice,
 ) -> anyhow::Result<()> {
     let data = node.data();
     let addresses = node.addresses(None);
@@ -237,7 +238,7 @@ pub(crate) async fn apply(
     begun(&restored, &data, cluster)
 }
 
-async fn recover(data: PathBuf, apply: bool, cluster: Option<&Path>) -> anyhow::Result<()> {
+async fn recover(data: PathBuf, apply: bool, cluster: &ClusterChoice) -> anyhow::Result<()> {
     let options = RecoverOptions {
         data: data.clone(),
         apply,
@@ -285,11 +286,11 @@ async fn recover(data: PathBuf, apply: bool, cluster: Option<&Path>) -> anyhow::
     }
 }
 
-fn begun(restored: &Restored, data: &Path, cluster: Option<&Path>) -> anyhow::Result<()> {
+fn begun(restored: &Restored, data: &Path, cluster: &ClusterChoice) -> anyhow::Result<()> {
     let mut file = super::cluster_file(cluster, data);
     // The environment may point to the cluster file of another cluster. Keep that file, and write to the data directory
     // instead.
-    if cluster.is_none()
+    if cluster.file().is_none()
         && Context::load(&file).is_ok_and(|old| old.cluster() != restored.context.cluster())
     {
         file = data.join(super::CLUSTER_FILE);
@@ -300,10 +301,10 @@ fn begun(restored: &Restored, data: &Path, cluster: Option<&Path>) -> anyhow::Re
     for token in &restored.tokens {
         text.push_str(&format!("{} {token}\n", token.role()));
     }
-    if cluster.is_none() && file == data.join(super::CLUSTER_FILE) {
+    if cluster.file().is_none() && file == data.join(super::CLUSTER_FILE) {
         text.push_str(&super::save_user_copy(&restored.context));
     }
-    let start = match data == Path::new(super::DATA_DIR) && crate::daemon::has_systemd() {
+    let start = match data == Path::new(super::DATA_DIR) && qsfs_admin::internal::has_systemd() {
         true => "systemctl enable --now qsfs-metad".to_owned(),
         false => format!("qsfs metad serve --data {}", data.display()),
     };

@@ -5,10 +5,10 @@ use crate::output::{TextTable, print, print_json};
 use anyhow::{Context as _, bail};
 use clap::Subcommand;
 use qsfs_admin::connection::ClusterConnection;
+use qsfs_admin::internal::ClusterChoice;
 use qsfs_proto::ErrorKind;
 use qsfs_proto::api::{Member, MetadError, VotersLeft};
 use qsfs_zstor::id::NodeName;
-use std::path::Path;
 use std::time::{Duration, Instant};
 
 /// Time limit for another node to become the leader.
@@ -51,10 +51,10 @@ pub(crate) enum MembersCommand {
     },
 }
 
-pub(super) async fn run(command: &MembersCommand, cluster: Option<&Path>) -> anyhow::Result<()> {
+pub(super) async fn run(command: &MembersCommand, cluster: &ClusterChoice) -> anyhow::Result<()> {
     let connection = match command {
-        MembersCommand::Members { .. } => ClusterConnection::open_for_status(cluster)?,
-        _ => ClusterConnection::open(cluster)?,
+        MembersCommand::Members { .. } => cluster.connect_for_status()?,
+        _ => cluster.connect()?,
     };
     match command {
         MembersCommand::Members { json } => list(&connection, *json).await,

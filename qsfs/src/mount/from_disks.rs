@@ -1,112 +1,54 @@
 //! `qsfs mount --from DISK`: shows a volume read-only from the directories of its backends or from a mirror, without
 //! a cluster.
 
-use super::{MountArguments, parsed_options};
-use crate::daemon::{self, StartReport};
+use super::background;
+use super::kind::MountRequest;
+use crate::daemon::StartReport;
 use crate::disks::{DiskState, FormerKeys, GivenDisks, OpenDisks, describe_complete, failure};
-use crate::exit::{self, CommandError};
-use crate::scratch::TemporaryDir;
+use crate::exit::CommandError;
 use crate::{progress, shutdown_signals};
 use anyhow::Context as _;
 use nix::unistd::{Pid, dup2_stderr, setpgid};
+use qsfs_admin::internal::ClusterChoice;
 use qsfs_fuse_client::fuse::{self, FuseOptions, MountFlags, check_mount_point};
-use qsfs_mirror::internal::MirrorAddress;
 use qsfs_proto::ErrorKind;
 use qsfs_proto::units::counted;
 use qsfs_recovery::internal::{DiskVolume, EndangeredFiles, StateRemark, escaped};
 use std::fs::{self, File};
 use std::io::Write as _;
 use std::path::Path;
-use std::process::Stdio;
 use std::sync::Arc;
 use tokio::runtime::Handle;
 use tokio::task::{block_in_place, spawn_blocking};
 
 /// The number of incomplete files that are printed.
 const PRINTED_FILES_MAX: usize = 20;
-const SHARED_CREDENTIALS: &str = "AWS_SHARED_CREDENTIALS_FILE";
 
 fn say(text: &str) {
     // Standard error may be closed; the volume is mounted anyway.
     let _ = std::io::stderr().write_all(text.as_bytes());
 }
 
-pub(super) async fn run(arguments: &MountArguments, log_level: Option<&str>) -> anyhow::Result<()> {
-    let parsed = parsed_options(arguments);
-    if parsed.read_only == Some(false) || parsed.shared || parsed.remount {
-        let text =
-            "a mount with --from is read-only, so it cannot be combined with rw, shared or remount";
-        return Err(CommandError::new(ErrorKind::Usage, text).into());
-    }
-    let checked = parsed.check_kernel_cache(true);
-    checked.map_err(|error| CommandError::new(ErrorKind::Usage, error.to_string()))?;
+pub(super) async fn run(
+    request: &MountRequest,
+    cluster: &ClusterChoice,
+    log_level: Option<&str>,
+) -> anyhow::Result<()> {
+    let arguments = &request.arguments;
     if !arguments.foreground {
-        return start_in_background(arguments, log_level).await;
+        // The child shows its messages and its progress itself, until the volume is mounted.
+        let log_level = log_level.or(Some("warn"));
+        let mount_point = check_mount_point(&arguments.dir)?.path;
+        let command = background::command(request, cluster, log_level, &mount_point)?;
+        return background::start(command, String::new).await;
     }
-    let served = serve(arguments).await;
+    let served = serve(request).await;
     if let (Err(error), true) = (&served, arguments.report_start) {
-        StartReport::Failed {
-            code: exit::code_of(error),
-            error: exit::message(error),
-        }
-        .send();
+        background::report_failure(error);
         // The parent prints the error.
         detach_from_terminal(Path::new("/dev/null"));
     }
     served
-}
-
-/// The child shows its messages and its progress itself, until the volume is mounted.
-async fn start_in_background(
-    arguments: &MountArguments,
-    log_level: Option<&str>,
-) -> anyhow::Result<()> {
-    let mut command = qsfs_admin::program::command()?;
-    // The log of the child goes to the terminal at first.
-    command.args(["--log-level", log_level.unwrap_or("warn")]);
-    command.args(["mount", "--foreground", "--report-start"]);
-    let named = [
-        ("--kit", &arguments.kit),
-        ("--state-dir", &arguments.state_dir),
-        ("--credentials", &arguments.credentials),
-    ];
-    let named = named
-        .into_iter()
-        .filter_map(|(option, path)| Some((option, path.as_ref()?)));
-    for (option, path) in named {
-        command.arg(option).arg(std::path::absolute(path)?);
-    }
-    for from in &arguments.from {
-        match MirrorAddress::parse(from).map_err(crate::mirror::failure)? {
-            MirrorAddress::Directory(dir) => command.arg("--from").arg(dir),
-            MirrorAddress::Bucket { .. } => command.arg("--from").arg(from),
-        };
-    }
-    // The child has another working directory.
-    if let Some(file) = std::env::var_os(SHARED_CREDENTIALS).filter(|file| !file.is_empty()) {
-        command.env(SHARED_CREDENTIALS, std::path::absolute(file)?);
-    }
-    command.args(arguments.trust_former_keys.then_some("--trust-former-keys"));
-    if !arguments.options.is_empty() {
-        command.args(["-o", &arguments.options.join(",")]);
-    }
-    command.args(["--", &arguments.source.to_string()]);
-    command.arg(check_mount_point(&arguments.dir)?.path);
-    daemon::keep_descriptors_from_children();
-    let mut child = command
-        .current_dir("/")
-        .stdin(Stdio::null())
-        .stdout(Stdio::piped())
-        .spawn()
-        .context("starting the mount")?;
-    let output = child.stdout.take().context("its output is piped")?;
-    match spawn_blocking(move || StartReport::receive(output)).await? {
-        StartReport::Ready => Ok(()),
-        StartReport::Failed { code, error } => {
-            child.wait()?;
-            Err(CommandError::new(ErrorKind::from_exit_code(code), error).into())
-        }
-    }
 }
 
 /// Lets the command that has started this process end, with its pipes and its signals.
@@ -117,7 +59,8 @@ fn detach_from_terminal(log: &Path) {
     }
 }
 
-async fn serve(arguments: &MountArguments) -> anyhow::Result<()> {
+async fn serve(request: &MountRequest) -> anyhow::Result<()> {
+    let arguments = &request.arguments;
     let mount_point = check_mount_point(&arguments.dir)?.path;
     let kit = arguments.kit.as_deref().context("--from needs --kit")?;
     let mut given = GivenDisks::find(kit, &arguments.from, arguments.credentials.as_deref())?;
@@ -129,7 +72,7 @@ async fn serve(arguments: &MountArguments) -> anyhow::Result<()> {
         .source
         .snapshot
         .as_ref()
-        .filter(|_| parsed_options(arguments).retained);
+        .filter(|_| request.options.retained);
     given.choose_keys(former, state.and_then(|name| name.parse().ok()));
     let name = &arguments.source.volume;
     if !given.is_named(name) {
@@ -141,9 +84,9 @@ async fn serve(arguments: &MountArguments) -> anyhow::Result<()> {
         return Err(CommandError::new(ErrorKind::WrongKey, text).into());
     }
     say(&given.overview()?);
-    let scratch = TemporaryDir::for_disks(arguments.state_dir.as_deref(), &given)?;
+    let scratch = crate::scratch::dir_for_disks(arguments.state_dir.as_deref(), &given)?;
     let disks = given.open(scratch.path())?;
-    let opened = open_source(arguments, &disks).await;
+    let opened = open_source(request, &disks).await;
     let mut volume = opened.map_err(|error| FormerKeys::advise(&disks.given.kit, error))?;
     say(&disks.describe(&volume));
     let spinner = progress::spinner("looking for incomplete files");
@@ -166,7 +109,7 @@ async fn serve(arguments: &MountArguments) -> anyhow::Result<()> {
         say(&describe_complete(name, found.as_ref()));
     }
 
-    let parsed = parsed_options(arguments);
+    let parsed = request.options;
     let options = FuseOptions {
         mount_point,
         volume: arguments.source.to_string(),
@@ -197,10 +140,10 @@ async fn serve(arguments: &MountArguments) -> anyhow::Result<()> {
 }
 
 /// Opens the present, a snapshot or an earlier state. As in a cluster, a snapshot of the given name comes first.
-async fn open_source(arguments: &MountArguments, disks: &OpenDisks) -> anyhow::Result<DiskVolume> {
-    let parsed = parsed_options(arguments);
+async fn open_source(request: &MountRequest, disks: &OpenDisks) -> anyhow::Result<DiskVolume> {
+    let parsed = request.options;
     let hide_snapshots = parsed.hide_snapshots || parsed.more_flags.noopen;
-    let Some(name) = &arguments.source.snapshot else {
+    let Some(name) = &request.arguments.source.snapshot else {
         return disks.open_state(None, hide_snapshots).await;
     };
     let state = name.parse::<DiskState>();

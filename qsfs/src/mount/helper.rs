@@ -1,11 +1,12 @@
 //! `mount.qsfs`, which mount(8) runs for `mount -t qsfs` and for lines of `/etc/fstab`. It is this program under
 //! another name.
 
-use super::MountArguments;
+use super::kind::MountRequest;
 use crate::exit;
 use anyhow::{Context as _, ensure};
 use clap::Parser;
 use nix::unistd::geteuid;
+use qsfs_admin::internal::ClusterChoice;
 use qsfs_fuse_client::fuse::MountedVolume;
 use qsfs_proto::ErrorKind;
 use qsfs_proto::backoff::Backoff;
@@ -129,10 +130,11 @@ fn typed_source(source: &Path, working_dir: &Path) -> Result<OsString, clap::Err
 }
 
 pub(super) async fn run(
-    arguments: &MountArguments,
-    cluster: Option<&Path>,
+    request: &MountRequest,
+    cluster: &ClusterChoice,
     log_level: Option<&str>,
 ) -> anyhow::Result<()> {
+    let arguments = &request.arguments;
     // `mount -a` does not recognize its line in the mount table, which shows the type fuse.qsfs.
     let mounted = MountedVolume::find(&arguments.dir);
     if mounted.is_some_and(|volume| volume.name() == arguments.source.to_string())
@@ -143,7 +145,7 @@ pub(super) async fn run(
     let begun = Instant::now();
     let mut pauses = RETRY_PAUSES;
     loop {
-        match super::start(arguments.clone(), cluster, log_level).await {
+        match super::start(request.clone(), cluster, log_level).await {
             Err(error)
                 if exit::kind_of(&error) == ErrorKind::NoQuorum
                     && begun.elapsed() < CLUSTER_WAIT =>
@@ -164,7 +166,7 @@ pub(super) async fn run(
 /// Once a filesystem is mounted, systemd takes `_netdev` from the records of mount(8) and no longer from `/etc/fstab`.
 /// mount(8) records the source as it was typed, which does not match `qsfs:NAME` in the mount table.
 async fn mark_as_remote(dir: &Path) -> anyhow::Result<()> {
-    if !geteuid().is_root() || !crate::daemon::has_systemd() {
+    if !geteuid().is_root() || !qsfs_admin::internal::has_systemd() {
         return Ok(());
     }
     let volume = MountedVolume::find(dir).context("the mount has ended")?;

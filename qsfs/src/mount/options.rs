@@ -99,34 +99,7 @@ impl ParsedOptions {
 
     /// Reads which of the options `writeback` and `noopen` the mount at `root` has.
     pub(crate) fn of_kernel_cache(root: &Path) -> Self {
-        let mut value = [0; 64];
-        // Mounts that cannot have these options do not know the attribute.
-        let bytes = rustix::fs::getxattr(root, MoreMountFlags::CACHE_OPTIONS_XATTR, &mut value)
-            .unwrap_or(0);
-        let options: Vec<_> = String::from_utf8_lossy(&value[..bytes])
-            .split(',')
-            .map(str::to_owned)
-            .collect();
-        Self::default().with(&options)
-    }
-
-    /// Refuses `writeback` and `noopen` where they cannot work. `follows` says whether the mount is read-only or a
-    /// standby.
-    pub(super) fn check_kernel_cache(&self, follows: bool) -> Result<(), ParseError> {
-        let options = self.more_flags.cache_options();
-        if !options.is_empty() && (follows || self.shared || self.allow_offline) {
-            return Err(ParseError::new(format!(
-                "-o {options} needs the only writer of a volume, so it cannot be combined with -o ro, a snapshot, \
-                 --standby, --shared or -o allow_offline"
-            )));
-        }
-        if self.more_flags.noopen && self.flags.relatime {
-            return Err(ParseError::new(
-                "with -o noopen, the mount does not learn that a file is read, so it cannot set access times; leave \
-                 out relatime and strictatime",
-            ));
-        }
-        Ok(())
+        Self::default().with(&qsfs_admin::write_back::cache_options(root))
     }
 
     /// Applies an option, and returns whether it is an option with an effect here.

@@ -1,8 +1,10 @@
 //! `qsfs mount --replace`: the checks of the new process, and the return of the old process if the new one fails.
 
-use super::{MountArguments, foreground, parsed_options, sharing};
-use crate::exit::{self, CommandError};
+use super::kind::MountRequest;
+use super::{MountArguments, foreground};
+use crate::exit;
 use anyhow::Context as _;
+use qsfs_admin::internal::ClusterChoice;
 use qsfs_fs::filesystem::CONTROL_XATTR;
 use qsfs_fuse_client::fuse::MountedVolume;
 use qsfs_fuse_client::internal::take_mount_as;
@@ -31,14 +33,8 @@ fn failed(arguments: &MountArguments) -> String {
     format!("cannot replace the mount at {}", arguments.dir.display())
 }
 
-/// Refuses what can never be replaced, and fills in the mount point and the state directory of the running mount.
+/// Fills in the mount point and the state directory of the running mount.
 pub(super) fn prepare(arguments: &mut MountArguments) -> anyhow::Result<()> {
-    let parsed = parsed_options(arguments);
-    if parsed.remount || arguments.source.snapshot.is_some() {
-        let why = "--replace does not work for a snapshot or a retained state, nor with -o remount; unmount and mount \
-                   again";
-        return Err(CommandError::new(ErrorKind::Usage, why).into());
-    }
     let mounted = MountedVolume::find(&arguments.dir).ok_or(ReplaceError::NotMounted);
     arguments.dir = mounted
         .with_context(|| failed(arguments))?
@@ -62,10 +58,11 @@ fn state_dir_of(mount_point: &Path) -> Option<PathBuf> {
 
 /// Checks all that can be checked, and then takes the mount from its process.
 pub(super) async fn take(
-    arguments: &MountArguments,
+    request: &MountRequest,
     options: &MountOptions,
 ) -> anyhow::Result<Arc<InheritedMount>> {
-    let is_home = arguments.home.is_some();
+    let arguments = &request.arguments;
+    let is_home = request.home().is_some();
     let mut to_check = options.volume_options();
     // The mount of a home that reads needs neither a leader nor a kit that may write.
     to_check.read_only |= is_home
@@ -73,23 +70,29 @@ pub(super) async fn take(
             .is_some_and(|mounted| mounted.options().contains(&"ro".to_owned()));
     let checked = Volume::check_options(&to_check).await;
     checked.with_context(|| failed(arguments))?;
-    let is_shared = sharing(arguments)?.is_some();
-    let flags = parsed_options(arguments).more_flags;
+    let is_shared = request.sharing().is_some();
+    let flags = request.options.more_flags;
     tokio::task::block_in_place(|| take_mount_as(options, flags, is_shared, is_home))
         .with_context(|| failed(arguments))
 }
 
 /// Serves the mount again after the new process has failed.
 pub(super) async fn take_back(
-    mut arguments: MountArguments,
-    mut cluster: Option<&Path>,
+    mut request: MountRequest,
+    cluster: &ClusterChoice,
     mount: Arc<InheritedMount>,
 ) -> anyhow::Result<()> {
     // The files of the command line may be gone by now. The kit in the state directory replaces both.
+    let arguments = &mut request.arguments;
     let dir = StateDir::new(mount.state_dir());
     arguments.state_dir = Some(dir.root().to_owned());
     arguments.kit = Some(dir.kit());
-    cluster.take_if(|file| !file.exists());
+    let cluster = &cluster.with_file(
+        cluster
+            .file()
+            .filter(|file| file.exists())
+            .map(Path::to_owned),
+    );
     arguments.report_start = false;
     arguments.tail.discard_tail = false;
     if let Err(error) = arguments.metrics.serve(super::DaemonRole::Mount).await {
@@ -100,13 +103,7 @@ pub(super) async fn take_back(
     let mut attempts = 0;
     let mut pauses = RETRY_PAUSES;
     loop {
-        let error = match Box::pin(foreground(
-            arguments.clone(),
-            cluster,
-            Some(Arc::clone(&mount)),
-        ))
-        .await
-        {
+        let error = match Box::pin(foreground(&request, cluster, Some(Arc::clone(&mount)))).await {
             Err(error) if !mount.has_served() => error,
             ended => return ended,
         };

@@ -2,6 +2,7 @@
 //! systemd, in a container and in the background.
 
 use anyhow::Context as _;
+use qsfs_admin::internal::ClusterChoice;
 use rustix::fs::{IFlags, ioctl_getflags, ioctl_setflags};
 use std::os::unix::process::CommandExt as _;
 use std::path::Path;
@@ -31,12 +32,12 @@ pub(super) fn seal(dir: &Path) {
 }
 
 /// Repeats the command of this process, whose mount has ended in this way. Returns only if that fails.
-pub(super) fn after(ended: anyhow::Result<()>) -> anyhow::Result<()> {
+pub(super) fn after(ended: anyhow::Result<()>, cluster: &ClusterChoice) -> anyhow::Result<()> {
     if let Err(error) = ended {
         tracing::warn!("{error:#}");
     }
     let repeated = std::env::args_os()
         .skip(1)
         .filter(|word| !ONLY_ONCE.iter().any(|once| word == once));
-    Err(qsfs_admin::program::command()?.args(repeated).exec()).context("starting the mount again")
+    Err(cluster.command()?.args(repeated).exec()).context("starting the mount again")
 }

@@ -12,17 +12,17 @@ const RATE_MIN: u64 = 10_000;
 #[derive(Debug, Clone, Default, Args)]
 pub(super) struct TailArguments {
     /// Follow the writer read-only, and take over as soon as the volume has no writer
-    #[arg(long)]
+    #[arg(long, help_heading = "Who writes")]
     pub(super) standby: bool,
     /// When fsync returns: local, remote (at two locations), or remote,degrade=30s [default: as set for the volume]
-    #[arg(long, value_name = "MODE", value_parser = parse_fsync)]
+    #[arg(long, value_name = "MODE", value_parser = parse_fsync, help_heading = "Safety of recent changes")]
     fsync: Option<FsyncMode>,
     /// Maximum bytes per second for the tail, such as 5MB; `off` sends no tail unless fsync needs it [default: no
     /// limit]
-    #[arg(long, value_name = "SIZE|off", value_parser = parse_rate)]
+    #[arg(long, value_name = "SIZE|off", value_parser = parse_rate, help_heading = "Safety of recent changes")]
     tail_rate: Option<TailRate>,
     /// Take over even if the tail of the former writer cannot be read; what that writer had not pushed is lost
-    #[arg(long, conflicts_with = "standby")]
+    #[arg(long, conflicts_with = "standby", help_heading = "Who writes")]
     pub(super) discard_tail: bool,
 }
 

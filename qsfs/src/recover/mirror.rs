@@ -99,7 +99,7 @@ impl MirrorSources {
         print(&given.overview()?)?;
         let mut kit = given.kit.clone();
         kit.volume = self.volume.clone().unwrap_or(kit.volume);
-        let scratch = TemporaryDir::for_disks(None, &given)?;
+        let scratch = crate::scratch::dir_for_disks(None, &given)?;
         let mirrors = given.open(scratch.path())?;
         let listed = mirrors.list_mirror_state(wanted).await;
         let (state, file) = listed.map_err(|error| FormerKeys::advise(&kit, error))?;

@@ -5,6 +5,7 @@ use crate::disks::label::open_with_kits;
 use anyhow::{Context as _, bail};
 use clap::Args;
 use qsfs_admin::CommandError;
+use qsfs_admin::internal::ClusterChoice;
 use qsfs_metad::label::{ClusterLabel, key_of};
 use qsfs_metad::state::State;
 use qsfs_metad::state::kv::MemoryKv;
@@ -57,11 +58,11 @@ impl LabelKeys {
     pub(crate) async fn check_authority(
         &self,
         setup: &State<MemoryKv>,
-        cluster: Option<&Path>,
+        cluster: &ClusterChoice,
     ) -> anyhow::Result<()> {
         match self.replace_authority {
             Some(_) => Ok(()),
-            None => super::former_authority::check(setup, &self.kits()?, cluster).await,
+            None => super::former_authority::check(setup, &self.kits()?, cluster.file()).await,
         }
     }
 
@@ -70,7 +71,7 @@ impl LabelKeys {
     pub(crate) async fn open(
         &self,
         sources: &Sources,
-        cluster: Option<&Path>,
+        cluster: &ClusterChoice,
     ) -> anyhow::Result<ClusterLabel> {
         let kits = self.kits()?;
         let mut authority_key = None;
@@ -128,7 +129,7 @@ impl Sources {
     }
 
     /// Returns the encrypted labels of all sources. Fails only if there is none.
-    async fn read_labels(&self, cluster: Option<&Path>) -> anyhow::Result<Vec<Vec<u8>>> {
+    async fn read_labels(&self, cluster: &ClusterChoice) -> anyhow::Result<Vec<Vec<u8>>> {
         let on_disk = |found: &FoundBackend| fs::read(found.dir.join(LABEL_FILE)).ok();
         let mut labels: Vec<_> = self.directories.iter().filter_map(on_disk).collect();
         let mut first_error = None;
@@ -153,7 +154,7 @@ fn is_path(source: &Path) -> bool {
     source.exists() || text.contains('/') || !text.contains(':')
 }
 
-async fn read_label(source: &str, cluster: Option<&Path>) -> anyhow::Result<Vec<u8>> {
+async fn read_label(source: &str, cluster: &ClusterChoice) -> anyhow::Result<Vec<u8>> {
     let path = Path::new(source);
     if is_path(path) {
         let file = if path.is_dir() {
@@ -169,7 +170,7 @@ async fn read_label(source: &str, cluster: Option<&Path>) -> anyhow::Result<Vec<
         });
     }
     let ask = async {
-        let label = agent_client(source, Context::find(cluster)?.identity())?
+        let label = agent_client(source, Context::find(cluster.file())?.identity())?
             .label()
             .await?;
         label.context("it has none")

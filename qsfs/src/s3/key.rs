@@ -6,11 +6,11 @@ use crate::units;
 use crate::volume_access::VolumeAccess;
 use anyhow::Context as _;
 use clap::Subcommand;
+use qsfs_admin::internal::ClusterChoice;
 use qsfs_admin::internal::ParseError;
 use qsfs_volume::access_keys::{AccessKey, AccessKeyAction};
 use qsfs_volume::control::requests;
 use qsfs_volume::session::Session;
-use std::path::Path;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum AccessKeyCommand {
@@ -65,7 +65,7 @@ fn parse_bucket(text: &str) -> Result<String, ParseError> {
     }
 }
 
-pub(super) async fn run(command: AccessKeyCommand, cluster: Option<&Path>) -> anyhow::Result<()> {
+pub(super) async fn run(command: AccessKeyCommand, cluster: &ClusterChoice) -> anyhow::Result<()> {
     match command {
         AccessKeyCommand::Create {
             volume,
@@ -119,7 +119,7 @@ pub(super) async fn run(command: AccessKeyCommand, cluster: Option<&Path>) -> an
 
 async fn carry_out(
     volume: &VolumeAccess,
-    cluster: Option<&Path>,
+    cluster: &ClusterChoice,
     action: AccessKeyAction,
 ) -> anyhow::Result<Vec<AccessKey>> {
     if let Some(mount) = volume.mount(cluster).await? {

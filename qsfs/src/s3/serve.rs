@@ -6,12 +6,14 @@ use crate::limit::LimitOptions;
 use crate::metrics::{DaemonRole, MetricsArgument};
 use crate::output::print;
 use crate::units::{parse_duration, parse_size};
-use crate::volume::pinned::{self, WithoutCluster};
 use anyhow::{Context as _, anyhow};
 use clap::{Args, ValueEnum};
 use qsfs_admin::MountSource;
+use qsfs_admin::internal::ClusterChoice;
 use qsfs_admin::internal::ParseError;
-use qsfs_admin::local_volume::{self, VolumeFiles};
+use qsfs_admin::local_volume;
+use qsfs_admin::pinned_volume::{self, WithoutCluster};
+use qsfs_machine::internal::{GATEWAY_ADDRESS, parse_gateway_address};
 use qsfs_proto::ErrorKind;
 use qsfs_s3::{CertificateFiles, Gateway, GatewayOptions};
 use qsfs_shared::{SharedMount, SharedOptions};
@@ -19,14 +21,12 @@ use qsfs_volume::backlog::WaitLimit;
 use qsfs_volume::error::MountError;
 use qsfs_volume::store::layout::StateDir;
 use qsfs_volume::{CloseOptions, SHUTDOWN_TIMEOUT, SharedVolume, VolumeOptions};
-use qsfs_web::HttpAddress;
 use qsfs_zstor::id::VolumeName;
 use std::net::{SocketAddr, TcpListener};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-pub(crate) const DEFAULT_ADDRESS: &str = "127.0.0.1:9000";
 /// Time between two checks whether the shared mount has given up.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
@@ -35,7 +35,7 @@ pub(crate) struct ServeArguments {
     /// Name of the volume
     volume: VolumeName,
     /// Address for clients; :9000 means all interfaces
-    #[arg(long, value_name = "ADDRESS:PORT", default_value = DEFAULT_ADDRESS, value_parser = parse_address)]
+    #[arg(long, value_name = "ADDRESS:PORT", default_value = GATEWAY_ADDRESS, value_parser = parse_gateway_address)]
     listen: SocketAddr,
     /// Chain of certificates for HTTPS, in PEM; it is read again when it changes
     #[arg(long, value_name = "FILE", requires = "tls_key")]
@@ -85,19 +85,6 @@ enum GatewayDurability {
     Local,
 }
 
-pub(crate) fn parse_address(text: &str) -> Result<SocketAddr, ParseError> {
-    match text
-        .to_lowercase()
-        .replace("localhost:", "127.0.0.1:")
-        .parse()
-    {
-        Ok(HttpAddress::At(address)) => Ok(address),
-        _ => Err(ParseError::new(
-            "write an IP address and a port, such as 127.0.0.1:9000, [::1]:9000 or :9000",
-        )),
-    }
-}
-
 fn parse_domain(text: &str) -> Result<String, ParseError> {
     let domain = text
         .trim()
@@ -139,17 +126,17 @@ impl ServeArguments {
         Ok(options)
     }
 
-    fn volume_options(&self, cluster: Option<&Path>) -> anyhow::Result<VolumeOptions> {
+    fn volume_options(&self, cluster: &ClusterChoice) -> anyhow::Result<VolumeOptions> {
         let source = MountSource {
             volume: self.volume.clone(),
             snapshot: None,
         };
-        let files = VolumeFiles {
-            kit: self.kit.as_deref(),
-            state_dir: self.state_dir.as_deref(),
+        let mut options = local_volume::options_in(
             cluster,
-        };
-        let mut options = local_volume::options(&source, files)?;
+            &source,
+            self.kit.as_deref(),
+            self.state_dir.as_deref(),
+        )?;
         if let (None, Some(context)) = (&self.state_dir, &options.context) {
             let mount_kit = StateDir::new(&options.state_dir).kit();
             options.state_dir = super::default_state_dir(context, &self.volume.to_string())?;
@@ -192,11 +179,12 @@ impl ServeArguments {
 
 pub(super) async fn run(
     mut arguments: ServeArguments,
-    cluster: Option<&Path>,
+    cluster: &ClusterChoice,
 ) -> anyhow::Result<()> {
     let gateway_options = arguments.gateway_options()?;
     let named = || arguments.volume_options(cluster);
-    arguments.volume = pinned::resolve(&arguments.volume, named, WithoutCluster::Fail).await?;
+    arguments.volume =
+        pinned_volume::resolve(&arguments.volume, named, WithoutCluster::Fail).await?;
     let options = arguments.volume_options(cluster)?;
     let (listener, url) = arguments.bind().await?;
     daemon::raise_open_file_limit(qsfs_s3::CONNECTIONS_MAX as u64);

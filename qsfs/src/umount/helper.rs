@@ -4,11 +4,11 @@
 
 use super::other_namespaces;
 use crate::exit;
-use crate::mount_users::Device;
-use crate::write_back::run_until;
 use anyhow::{Context as _, anyhow};
 use clap::Parser;
 use qsfs_admin::last_push::{self, PushOutcome};
+use qsfs_admin::mount_users::Device;
+use qsfs_admin::write_back::run_until;
 use qsfs_fuse_client::fuse::MountedVolume;
 use qsfs_volume::control::{self, Client, MountLocation};
 use qsfs_volume::internal::unexported_trees;

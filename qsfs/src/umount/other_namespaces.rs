@@ -4,10 +4,10 @@
 //! host, that copy would keep the process alive, and with it the lease and the state directory, so that the volume
 //! could not be mounted again.
 
-use crate::mount_users::{self, Device};
 use crate::output::notice;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use qsfs_admin::mount_users::{self, Device};
 use qsfs_fuse_client::fuse::MountedVolume;
 use std::path::Path;
 use tokio::net::UnixStream;

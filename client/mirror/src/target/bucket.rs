@@ -14,6 +14,7 @@ use object_store::multipart::MultipartStore;
 use object_store::path::Path;
 use object_store::{MultipartId, ObjectStore, ObjectStoreExt, PutPayload, RetryConfig};
 use qsfs_link::Throttle;
+use qsfs_proto::internal::ServerTrust;
 use std::error::Error;
 use std::ops::Range;
 use std::sync::Arc;
@@ -61,7 +62,7 @@ impl BucketTarget {
         bucket: &str,
         root: String,
         access: BucketAccess,
-        tls: Option<Arc<rustls::ClientConfig>>,
+        tls: Option<ServerTrust>,
         throttle: Arc<Throttle>,
     ) -> Result<Self, MirrorError> {
         let clock = access.clock();

@@ -12,8 +12,6 @@ use futures::stream::{self, BoxStream, StreamExt};
 use http::{HeaderValue, Method, Request, Response, Uri, header};
 use http_body_util::{BodyExt, StreamBody};
 use hyper::body::Frame;
-use hyper::client::conn::http1::{self, SendRequest};
-use hyper_util::rt::TokioIo;
 use md5::{Digest as _, Md5};
 use object_store::ClientOptions;
 use object_store::aws::AwsAuthorizer;
@@ -22,18 +20,14 @@ use object_store::client::{
     HttpResponse, HttpService,
 };
 use parking_lot::Mutex;
-use qsfs_link::{Class, PacedStream, SharedClass, Throttle};
+use qsfs_link::{Class, Throttle};
 use qsfs_proto::backoff::Backoff;
-use qsfs_proto::dial::{ByteStream, first_of};
-use rustls::pki_types::ServerName;
+use qsfs_proto::internal::{HttpConnection, HttpServer, ServerTrust};
 use std::convert::Infallible;
-use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
-use tokio::net::{TcpStream, lookup_host};
 use tokio::time::{Instant, sleep, sleep_until};
-use tokio_util::task::AbortOnDropHandle;
 
 /// An attempt fails when no byte was sent or received for this long.
 const SILENCE_MAX: Duration = Duration::from_secs(60);
@@ -50,17 +44,12 @@ const IDLE_MAX: Duration = Duration::from_secs(15);
 const IDLE_CONNECTIONS_MAX: usize = 16;
 /// The rate limit admits an upload in parts of this size.
 const FRAME_BYTES: usize = 32 << 10;
-/// The bytes that may wait in the library, where they would hide that an upload moves.
-const BUFFER_BYTES_MAX: usize = 128 << 10;
 
 type PacedBody = StreamBody<BoxStream<'static, Result<Frame<Bytes>, Infallible>>>;
 /// When an attempt has last moved a byte.
 type LastMove = Arc<Mutex<Instant>>;
 
-struct HttpConnection {
-    sender: SendRequest<PacedBody>,
-    _driver: AbortOnDropHandle<hyper::Result<()>>,
-}
+type BucketConnection = HttpConnection<PacedBody>;
 
 /// A request, with the hash of its body.
 struct PreparedRequest {
@@ -71,10 +60,10 @@ struct PreparedRequest {
 
 struct SharedHttp {
     access: BucketAccess,
-    tls: Option<Arc<rustls::ClientConfig>>,
+    tls: Option<ServerTrust>,
     throttle: Arc<Throttle>,
     /// The unused connections, each with the time of its last use. All requests go to one host.
-    idle: Mutex<Vec<(Instant, HttpConnection)>>,
+    idle: Mutex<Vec<(Instant, BucketConnection)>>,
     has_answered: AtomicBool,
 }
 
@@ -91,7 +80,7 @@ impl std::fmt::Debug for PacedHttp {
 impl PacedHttp {
     pub(super) fn new(
         access: BucketAccess,
-        tls: Option<Arc<rustls::ClientConfig>>,
+        tls: Option<ServerTrust>,
         throttle: Arc<Throttle>,
     ) -> Self {
         Self(Arc::new(SharedHttp {
@@ -259,7 +248,7 @@ impl SharedHttp {
 
         let mut connection = match self.take_idle() {
             Some(connection) => connection,
-            None => self.connect(&url).await.map_err(|error| network(&error))?,
+            None => self.connect(&url).await?,
         };
         connection
             .sender
@@ -288,7 +277,7 @@ impl SharedHttp {
         Ok(Response::from_parts(head, body.into()))
     }
 
-    fn take_idle(&self) -> Option<HttpConnection> {
+    fn take_idle(&self) -> Option<BucketConnection> {
         let mut idle = self.idle.lock();
         idle.retain(|(since, connection)| {
             since.elapsed() < IDLE_MAX && !connection.sender.is_closed()
@@ -319,41 +308,19 @@ impl SharedHttp {
         StreamBody::new(stream::iter(frames).then(admit).boxed())
     }
 
-    async fn connect(&self, url: &Uri) -> io::Result<HttpConnection> {
-        let host = url.host().unwrap_or_default().trim_matches(['[', ']']);
-        let port = url
-            .port_u16()
-            .unwrap_or(if self.access.is_tls { 443 } else { 80 });
-        let socket = first_of(lookup_host((host, port)).await?, TcpStream::connect).await?;
-        socket.set_nodelay(true)?;
-        let socket = PacedStream::new(socket, SharedClass::new(Class::Push))?;
-        let stream: Box<dyn ByteStream> = match self.access.is_tls {
-            true => {
-                let tls = self
-                    .tls
-                    .clone()
-                    .ok_or_else(|| io::Error::other("no certificates are trusted"))?;
-                let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
-                let secured = tokio_rustls::TlsConnector::from(tls)
-                    .connect(name, socket)
-                    .await;
-                Box::new(secured.map_err(|error| {
-                    io::Error::other(format!(
-                        "TLS has failed ({error}); SSL_CERT_FILE can name a certificate to trust"
-                    ))
-                })?)
-            }
-            false => Box::new(socket),
+    async fn connect(&self, url: &Uri) -> Result<BucketConnection, BucketFault> {
+        // Without this check, a missing trust would send the requests in the clear.
+        if self.access.is_tls && self.tls.is_none() {
+            return Err(unexpected("no certificates are trusted"));
+        }
+        let server = HttpServer {
+            host: url.host().unwrap_or_default().trim_matches(['[', ']']),
+            port: url
+                .port_u16()
+                .unwrap_or(if self.access.is_tls { 443 } else { 80 }),
+            trust: self.tls.as_ref().filter(|_| self.access.is_tls),
+            class: Some(Class::Push),
         };
-        let mut builder = http1::Builder::new();
-        builder.max_buf_size(BUFFER_BYTES_MAX);
-        let (sender, driver) = builder
-            .handshake(TokioIo::new(stream))
-            .await
-            .map_err(io::Error::other)?;
-        Ok(HttpConnection {
-            sender,
-            _driver: AbortOnDropHandle::new(tokio::spawn(driver)),
-        })
+        server.connect().await.map_err(|error| network(&error))
     }
 }

@@ -4,16 +4,11 @@ use super::objects::{KIND_LABEL, Node, Secret, SecretList};
 use anyhow::{Context as _, ensure};
 use http_body_util::{BodyExt as _, Limited};
 use hyper::{Method, Request, StatusCode};
-use hyper_util::rt::TokioIo;
-use rustls::pki_types::CertificateDer;
-use rustls::pki_types::pem::PemObject as _;
+use qsfs_proto::internal::{HttpServer, ServerTrust};
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::{Value, json};
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::time::Duration;
-use tokio::net::TcpStream;
-use tokio_util::task::AbortOnDropHandle;
 
 const DEADLINE: Duration = Duration::from_secs(30);
 /// The maximum size of an answer. It is enough for a list of 100,000 snapshots.
@@ -112,36 +107,25 @@ impl KubernetesApi {
             .clone()
             .context("this is not a pod; give --api-host")?;
         // The files are read for every call, because Kubernetes replaces them.
-        let read = |name| {
-            let file = self.service_account.join(name);
-            std::fs::read_to_string(&file).with_context(|| format!("reading {}", file.display()))
-        };
+        let file = self.service_account.join("token");
+        let token = std::fs::read_to_string(&file)
+            .with_context(|| format!("reading {}", file.display()))?;
         let request = Request::builder()
             .method(method)
             .uri(format!("/api/v1/{path}"))
             .header("host", &host)
             .header("content-type", "application/json")
-            .header("authorization", format!("Bearer {}", read("token")?.trim()))
+            .header("authorization", format!("Bearer {}", token.trim()))
             .body(body.map(Value::to_string).unwrap_or_default())?;
-        let mut roots = rustls::RootCertStore::empty();
-        roots.add_parsable_certificates(
-            CertificateDer::pem_slice_iter(read("ca.crt")?.as_bytes()).flatten(),
-        );
-        let tls = Arc::new(
-            rustls::ClientConfig::builder_with_provider(qsfs_proto::tls::compatible_provider())
-                .with_safe_default_protocol_versions()?
-                .with_root_certificates(roots)
-                .with_no_client_auth(),
-        );
-        let socket = TcpStream::connect((host.as_str(), self.port)).await?;
-        socket.set_nodelay(true)?;
-        let socket = tokio_rustls::TlsConnector::from(tls)
-            .connect(host.try_into()?, socket)
-            .await?;
-        let (mut sender, connection) =
-            hyper::client::conn::http1::handshake(TokioIo::new(socket)).await?;
-        let _connection = AbortOnDropHandle::new(tokio::spawn(connection));
-        let (head, body) = sender.send_request(request).await?.into_parts();
+        let trust = ServerTrust::of_file(&self.service_account.join("ca.crt"))?;
+        let server = HttpServer {
+            host: &host,
+            port: self.port,
+            trust: Some(&trust),
+            class: None,
+        };
+        let mut connection = server.connect().await?;
+        let (head, body) = connection.sender.send_request(request).await?.into_parts();
         let body = Limited::new(body, ANSWER_BYTES_MAX)
             .collect()
             .await

@@ -28,6 +28,7 @@ use qsfs_proto::backoff::Backoff;
 use qsfs_proto::ca::CertificateAuthority;
 use qsfs_proto::client::{MetadClient, Timing};
 use qsfs_proto::identity::Identity;
+use qsfs_proto::internal::{JoinSettings, given_first, join_with};
 use qsfs_proto::join::Joiner;
 use qsfs_proto::token::JoinToken;
 use qsfs_zstor::id::{ClusterId, MetadId};
@@ -66,9 +67,10 @@ pub(crate) async fn rejoin(
     dir: &DataDir,
     node: &NodeFile,
     authority: &CertificateAuthority,
+    given: &[String],
     shutdown: &CancellationToken,
 ) -> Result<(NodeFile, Identity), NodeError> {
-    let peers = qsfs_proto::internal::with_given_addresses(&dir.peers()?);
+    let peers = given_first(given, &dir.peers()?);
     if peers.is_empty() {
         return Err(NodeError::Alone {
             path: dir.path().to_owned(),
@@ -83,7 +85,7 @@ pub(crate) async fn rejoin(
     let mut pauses = RETRY_PAUSES;
     loop {
         let tried = tokio::select! {
-            tried = returning.try_rejoin() => tried,
+            tried = returning.try_rejoin(given) => tried,
             () = shutdown.cancelled() => return Err(NodeError::Stopped),
         };
         match tried {
@@ -148,7 +150,7 @@ impl<'a> ReturningNode<'a> {
         })
     }
 
-    async fn try_rejoin(&self) -> Result<(MetadId, Identity), NodeError> {
+    async fn try_rejoin(&self, given: &[String]) -> Result<(MetadId, Identity), NodeError> {
         let token = self.get_token().await?;
         let node = self.own.node;
         let joiner = Joiner {
@@ -157,7 +159,11 @@ impl<'a> ReturningNode<'a> {
             location: node.location.to_string(),
             address: node.advertise.clone(),
         };
-        let (identity, grant) = qsfs_proto::join::join(&token, joiner).await?;
+        let settings = JoinSettings {
+            given_addresses: given.to_vec(),
+            keys_file: None,
+        };
+        let (identity, grant) = join_with(&token, joiner, &settings).await?;
         let incomplete =
             || MetadError::Invalid("the cluster did not grant what a metad needs".into());
         Ok((grant.metad_id.ok_or_else(incomplete)?, identity))

@@ -1,0 +1,299 @@
+//! `machine.toml`: what `qsfs init` or `qsfs join` has decided for this machine.
+
+use super::options::ServiceOptions;
+use super::services::Service;
+use super::systemd;
+use crate::quiet_disks::AppliedQuiet;
+use anyhow::Context as _;
+use clap::ValueEnum;
+use qsfs_admin::address::{self, DaemonAddresses};
+use qsfs_admin::internal::{AGENT_PORT, METAD_PORT, ParseError};
+use qsfs_disk::atomic_file::{self, FileMode};
+use qsfs_metad::node::datadir::DataDir;
+use qsfs_web::HttpAddress;
+use qsfs_zstor::id::{LocationName, VolumeId, VolumeName};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+use std::io::ErrorKind;
+use std::net::{IpAddr, SocketAddr};
+use std::path::{Path, PathBuf};
+
+const FILE_NAME: &str = "machine.toml";
+
+/// The address of a gateway that is given none.
+pub const GATEWAY_ADDRESS: &str = "127.0.0.1:9000";
+
+/// Parses the address at which a gateway listens.
+pub fn parse_gateway_address(text: &str) -> Result<SocketAddr, ParseError> {
+    match text
+        .to_lowercase()
+        .replace("localhost:", "127.0.0.1:")
+        .parse()
+    {
+        Ok(HttpAddress::At(address)) => Ok(address),
+        _ => Err(ParseError::new(
+            "write an IP address and a port, such as 127.0.0.1:9000, [::1]:9000 or :9000",
+        )),
+    }
+}
+
+/// The roles and places of a machine.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Machine {
+    /// The directory of the file. The metadata node and the agent have their own directories in it.
+    #[serde(skip)]
+    pub(super) data: PathBuf,
+    /// Whether every step has been taken.
+    pub is_complete: bool,
+    /// Whether the machine has created its cluster, instead of joining one.
+    pub(super) is_first: bool,
+    pub(super) name: String,
+    pub(super) location: Option<LocationName>,
+    pub(super) listen: Option<IpAddr>,
+    /// The host name or IP address at which others reach the machine.
+    pub(super) advertise: Option<String>,
+    /// The port of the metadata node, if it is not the usual one.
+    pub(super) port: Option<u16>,
+    pub(super) has_metad: bool,
+    /// The name that the volume had at the last set-up.
+    pub volume: Option<VolumeName>,
+    /// The id of the volume, which stays when it is renamed.
+    #[serde(with = "hex_id", skip_serializing_if = "Option::is_none")]
+    pub volume_id: Option<VolumeId>,
+    /// The earlier names of the volume, oldest first. Services and the command of a container may still have them.
+    pub(super) former_names: Vec<VolumeName>,
+    /// Whether systemd runs the processes, so that their files in `/etc/default` own the options.
+    pub(super) has_units: bool,
+    /// The services that must be restarted, because their options or their kit have changed.
+    pub(super) outdated: BTreeSet<Service>,
+    /// Where `qsfs init` writes the recovery kit.
+    pub(super) kit: Option<PathBuf>,
+    /// Set if `qsfs recover mirror` has set the machine up.
+    pub(super) recovery: Option<RecoveryStage>,
+    /// The mirrors, the kit and the state of that command. With these, it only starts the machine again.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(super) recovered_with: Vec<String>,
+    /// The retention that `qsfs init` has last set.
+    pub(super) retain_ms: Option<u64>,
+    pub(super) mount: Option<PathBuf>,
+    pub(super) mount_as: Option<MountMode>,
+    /// All options of the mount. If there is no such list, they follow from `mount_as`.
+    pub(super) mount_options: Option<ServiceOptions>,
+    pub(super) s3: Option<SocketAddr>,
+    /// The options of the gateway, without its address.
+    pub(super) s3_options: ServiceOptions,
+    pub(super) applied: AppliedQuiet,
+    /// The disks that the set-up was given. The agent knows what has become of them.
+    pub(super) backends: Vec<PlannedBackend>,
+}
+
+/// Whether the volume has come back from its mirror.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(super) enum RecoveryStage {
+    Unfinished,
+    Done,
+}
+
+/// A backend, and the disk that the user has given for it.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub(super) struct PlannedBackend {
+    pub(super) disk: PathBuf,
+    pub(super) dir: PathBuf,
+    pub(super) capacity_bytes: u64,
+    /// Whether the agent has got the backend.
+    pub(super) is_added: bool,
+}
+
+/// How a machine mounts its volume.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum MountMode {
+    /// Writable while this location is the main home, and read-only otherwise
+    Home,
+    /// Read-only
+    Reader,
+    /// The only writer of the volume
+    Writer,
+    /// Writable together with other machines, which must all mount in this way
+    Shared,
+    /// Read-only until the volume has no writer, and then its writer
+    // Version 0.9.0 must be able to read the file. The options of the mount tell the two modes apart.
+    #[serde(rename(serialize = "reader"))]
+    Standby,
+}
+
+/// Writes an id as commands print it.
+mod hex_id {
+    use qsfs_zstor::id::VolumeId;
+    use serde::de::Error as _;
+    use serde::{Deserialize as _, Deserializer, Serialize as _, Serializer};
+
+    pub(super) fn serialize<S: Serializer>(
+        id: &Option<VolumeId>,
+        to: S,
+    ) -> Result<S::Ok, S::Error> {
+        id.map(|id| id.to_string()).serialize(to)
+    }
+
+    pub(super) fn deserialize<'a, D: Deserializer<'a>>(
+        from: D,
+    ) -> Result<Option<VolumeId>, D::Error> {
+        String::deserialize(from)?
+            .parse()
+            .map(Some)
+            .map_err(D::Error::custom)
+    }
+}
+
+impl Machine {
+    /// Returns the machine of a data directory, if it has one, with the present settings of its services.
+    pub fn load(data: &Path) -> anyhow::Result<Option<Self>> {
+        let mut machine = Self::read(data)?;
+        if let Some(machine) = machine.as_mut().filter(|machine| machine.has_units) {
+            systemd::read_settings(machine)?;
+        }
+        Ok(machine)
+    }
+
+    /// Reads the file of a data directory, if it has one.
+    pub(super) fn read(data: &Path) -> anyhow::Result<Option<Self>> {
+        let path = data.join(FILE_NAME);
+        let failed = || format!("reading {}", path.display());
+        let bytes = match std::fs::read(&path) {
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+            read => read.with_context(failed)?,
+        };
+        let saved: Self = toml::from_str(&qsfs_proto::text::decode(&bytes)).with_context(failed)?;
+        Ok(Some(Self {
+            data: data.to_owned(),
+            mount_as: saved
+                .mount_options
+                .as_ref()
+                .map(ServiceOptions::mount_mode)
+                .or(saved.mount_as),
+            ..saved
+        }))
+    }
+
+    /// Takes name, location and address from the metadata node of this machine.
+    pub(super) fn around_metad(self) -> anyhow::Result<Self> {
+        let (node, ..) = DataDir::read(&self.metad_dir())?;
+        let listen: Option<SocketAddr> = node.listen.parse().ok();
+        let host = node.advertise.rsplit_once(':').map(|(host, _)| host);
+        Ok(Self {
+            has_metad: true,
+            name: node.name.to_string(),
+            location: Some(node.location),
+            listen: listen.map(|listen| listen.ip()),
+            advertise: host.map(|host| host.trim_matches(['[', ']']).to_owned()),
+            port: listen
+                .map(|listen| listen.port())
+                .filter(|port| *port != METAD_PORT),
+            ..self
+        })
+    }
+
+    pub(super) fn save(&self) -> anyhow::Result<()> {
+        let text = format!(
+            "# Written by `qsfs init` or `qsfs join`. To change it, repeat that command.\n{}",
+            toml::to_string(self)?
+        );
+        Ok(atomic_file::replace(
+            &self.data.join(FILE_NAME),
+            text.as_bytes(),
+            FileMode::Private,
+        )?)
+    }
+
+    /// Notes the name that the volume has in the cluster. Services and directories keep their names.
+    pub(super) fn rename_volume(&mut self, name: VolumeName) {
+        let former = self.volume.replace(name.clone());
+        let former = former.filter(|former| *former != name && !self.former_names.contains(former));
+        self.former_names.extend(former);
+    }
+
+    /// The names that the volume has had on this machine, oldest first.
+    pub(super) fn volume_names(&self) -> impl Iterator<Item = &VolumeName> {
+        self.former_names.iter().chain(&self.volume)
+    }
+
+    pub(super) fn metad_dir(&self) -> PathBuf {
+        self.data.join("metad")
+    }
+
+    pub(super) fn agent_dir(&self) -> PathBuf {
+        self.data.join("agent")
+    }
+
+    /// The directory of a gateway that runs without systemd.
+    pub(super) fn gateway_dir(&self) -> PathBuf {
+        self.data.join("s3")
+    }
+
+    /// The file with the keys of a join whose outcome is not known yet.
+    pub(super) fn join_keys(&self) -> PathBuf {
+        self.data.join("join-keys")
+    }
+
+    pub(super) fn metad_exists(&self) -> bool {
+        self.metad_dir().join("node.toml").exists()
+    }
+
+    /// Whether the agent has a certificate, even if it does not have its backends yet.
+    pub(super) fn agent_exists(&self) -> bool {
+        let identity = self.agent_dir().join(qsfs_admin::internal::IDENTITY_DIR);
+        identity.join(qsfs_proto::identity::CERT_FILE).exists()
+    }
+
+    /// Whether a cluster knows, or may know, this machine as a node. Its name and its addresses are then fixed.
+    pub(super) fn is_node(&self) -> bool {
+        self.metad_exists()
+            || self.agent_exists()
+            || (self.join_keys().exists() && self.location.is_some())
+    }
+
+    /// Where the volume is mounted, if the machine has a mount.
+    pub fn mount_point(&self) -> Option<&Path> {
+        self.mount.as_deref()
+    }
+
+    /// Whether the mount becomes the writer when this location becomes the main home.
+    pub fn mount_follows_home(&self) -> bool {
+        self.has_metad
+            && matches!(
+                self.mount_as,
+                Some(MountMode::Home | MountMode::Shared | MountMode::Standby)
+            )
+    }
+
+    pub(super) fn location(&self) -> anyhow::Result<&LocationName> {
+        let advice = "say where this machine stands, such as --location home";
+        self.location.as_ref().context(advice)
+    }
+
+    pub(super) fn metad_addresses(&self) -> DaemonAddresses {
+        self.addresses(self.port.unwrap_or(METAD_PORT))
+    }
+
+    pub(super) fn agent_addresses(&self) -> DaemonAddresses {
+        let distance = AGENT_PORT - METAD_PORT;
+        self.addresses(self.port.map_or(AGENT_PORT, |port| port + distance))
+    }
+
+    fn addresses(&self, port: u16) -> DaemonAddresses {
+        let advertise = self
+            .advertise
+            .as_ref()
+            .map(|host| match host.parse::<IpAddr>() {
+                Ok(ip) => SocketAddr::new(ip, port).to_string(),
+                Err(_) => format!("{host}:{port}"),
+            });
+        address::complete(
+            (self.listen.map(|ip| SocketAddr::new(ip, port)), port),
+            advertise,
+            None,
+        )
+    }
+}

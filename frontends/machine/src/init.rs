@@ -1,0 +1,306 @@
+//! `qsfs init`: create a cluster on this machine, with its disks and a mounted volume.
+
+use super::file::{Machine, RecoveryStage};
+use super::request::{InitRequest, choose_address};
+use super::setup::Setup;
+use super::{checks, disks, kits, questions};
+use crate::frontend::Frontend;
+use anyhow::{Context as _, bail, ensure};
+use qsfs_admin::connection::ClusterConnection;
+use qsfs_admin::internal::ClusterChoice;
+use qsfs_admin::volume::NewVolume;
+use qsfs_metad::BootstrapOptions;
+use qsfs_proto::api::{ClusterSettings, MetadError, Mutation, VolumeSettings};
+use qsfs_volume::kit::RecoveryKit;
+use qsfs_zstor::id::{VolumeId, VolumeName};
+use std::path::Path;
+
+const DEFAULT_VOLUME: &str = "files";
+
+/// Sets up the first machine of a cluster. Without systemd, it then runs the processes until a signal comes.
+pub async fn init(
+    request: InitRequest,
+    cluster: &ClusterChoice,
+    frontend: &'static dyn Frontend,
+) -> anyhow::Result<()> {
+    let mut setup = Setup::open(&request.machine, true, cluster, frontend).await?;
+    ensure!(
+        setup.machine.recovery != Some(RecoveryStage::Unfinished) || !setup.machine.metad_exists(),
+        "this machine is recovering its volume from a mirror; repeat `qsfs recover mirror` instead"
+    );
+    decide(&mut setup, &request)?;
+    let new_kit = read_new_kit(&mut setup, &request)?;
+    let retain_ms = new_retention(&mut setup, &request);
+    if !setup.machine.metad_exists() {
+        check(&setup).await?;
+    }
+    let steps = async |setup: &mut Setup| {
+        if !setup.machine.metad_exists() {
+            let options = bootstrap_options(&setup.machine)?;
+            qsfs_metad::internal::bootstrap_with(options, request.signatures, 0).await?;
+        }
+        let admin = start_node(setup, &request).await?;
+        let kit = match setup.machine.volume_id {
+            Some(id) => find_kit(setup, &admin, id, new_kit).await,
+            None => {
+                let kit = find_or_create_volume(setup, &admin).await?;
+                setup.machine.volume_id = Some(kit.volume_id);
+                Ok(kit)
+            }
+        };
+        start_volume(setup, &admin, kit, retain_ms).await
+    };
+    setup.run(steps).await
+}
+
+/// Starts the metadata node and the agent, and returns a connection as the admin.
+pub(super) async fn start_node(
+    setup: &mut Setup,
+    request: &InitRequest,
+) -> anyhow::Result<ClusterConnection> {
+    setup.start_metad().await?;
+    if check_name(&setup.machine, request).is_err() {
+        setup.follow_name().await?;
+        check_name(&setup.machine, request)?;
+    }
+    setup.start_agent(None).await?;
+    let admin = setup.admin()?;
+    setup.wait_for_backends(&admin).await?;
+    Ok(admin)
+}
+
+/// Sets the retention, and starts the mount and the gateway.
+pub(super) async fn start_volume(
+    setup: &mut Setup,
+    admin: &ClusterConnection,
+    kit: anyhow::Result<RecoveryKit>,
+    retain_ms: Option<u64>,
+) -> anyhow::Result<()> {
+    if let Some((volume, retain_ms)) = setup.machine.volume_id.zip(retain_ms) {
+        admin
+            .apply(Mutation::SetRetention { volume, retain_ms })
+            .await?;
+        setup.machine.retain_ms = Some(retain_ms);
+    }
+    setup.machine.save()?;
+    match kit {
+        // A machine that only stores data needs neither its first volume nor a key.
+        Err(_) if setup.machine.volume_services().is_empty() => Ok(()),
+        kit => setup.start_volume(&kit?).await,
+    }
+}
+
+/// Returns the retention to set. A value that is only repeated must not undo a later `qsfs volume set`.
+pub(super) fn new_retention(setup: &mut Setup, request: &InitRequest) -> Option<u64> {
+    let machine = &mut setup.machine;
+    let retain_ms = qsfs_proto::clock::millis(request.retain?);
+    if machine.retain_ms != Some(retain_ms) || machine.volume_id.is_none() {
+        machine.is_complete = false;
+        return Some(retain_ms);
+    }
+    if machine.has_units {
+        setup.frontend.notice(
+            "this --retain was applied before, and is not applied again; `qsfs volume set` changes the retention",
+        );
+    }
+    None
+}
+
+/// Reads `--kit` on a machine that has its volume, as after a rotation of the key at another home.
+fn read_new_kit(setup: &mut Setup, request: &InitRequest) -> anyhow::Result<Option<RecoveryKit>> {
+    let Some((path, id)) = request.kit.as_ref().zip(setup.machine.volume_id) else {
+        return Ok(None);
+    };
+    let read = || {
+        let kit = RecoveryKit::load(path)?;
+        ensure!(
+            kit.volume_id == id && kits::may_write(&kit),
+            "{} is not a whole kit of the volume {}; `qsfs key export-kit` writes one",
+            path.display(),
+            setup.machine.volume_name()
+        );
+        Ok(kit)
+    };
+    match read() {
+        Ok(kit) => Ok(Some(setup.choose_kit(kit))),
+        // The owner may have taken the kit away, as advised.
+        Err(_) if setup.machine.kit == Some(std::path::absolute(path)?) => Ok(None),
+        Err(error) if setup.machine.has_units && path.exists() => Err(error),
+        Err(error) => {
+            setup.frontend.notice(&format!(
+                "--kit is ignored, and the saved kit stays: {error:#}"
+            ));
+            Ok(None)
+        }
+    }
+}
+
+fn check_name(machine: &Machine, request: &InitRequest) -> anyhow::Result<()> {
+    ensure!(
+        request
+            .volume
+            .as_ref()
+            .is_none_or(|given| machine.volume_names().any(|name| name == given)),
+        "this machine was set up with the volume {}; `qsfs volume create` makes further ones",
+        machine.volume_name()
+    );
+    Ok(())
+}
+
+pub(super) fn decide(setup: &mut Setup, request: &InitRequest) -> anyhow::Result<()> {
+    let machine = &mut setup.machine;
+    machine.has_metad = true;
+    request.machine.apply_place(machine, setup.frontend)?;
+    machine.location()?;
+    ensure!(
+        !machine.backends.is_empty(),
+        "the first machine needs a disk; give its directory, such as --disk /disks/a"
+    );
+    choose_address(machine, None, setup.frontend)?;
+    if machine.metad_exists() {
+        match check_name(machine, request) {
+            // It may be a new name, which only the running metadata node can tell.
+            Err(_) if !machine.has_units => machine.is_complete = false,
+            checked => checked?,
+        }
+    } else {
+        let mut volume = request.volume.clone().or(machine.volume.take());
+        if volume.is_none() {
+            volume = questions::ask(
+                setup.frontend,
+                &format!("What shall the volume be called? Press Enter for {DEFAULT_VOLUME}"),
+            )?;
+        }
+        let volume: VolumeName = volume.map_or_else(|| DEFAULT_VOLUME.parse(), Ok)?;
+        // The working directory of a container does not outlive it.
+        let dir = if request.machine.is_foreground {
+            machine.data.as_path()
+        } else {
+            Path::new(".")
+        };
+        machine.kit = Some(std::path::absolute(dir.join(format!("{volume}.kit")))?);
+        (machine.volume, machine.mount, machine.mount_as) = (Some(volume), None, None);
+        (machine.volume_id, machine.recovery) = (None, None);
+        machine.mount_options = None;
+    }
+    if let Some(kit) = request
+        .kit
+        .as_ref()
+        .filter(|_| !machine.is_complete && machine.volume_id.is_none())
+    {
+        machine.kit = Some(std::path::absolute(kit)?);
+    }
+    request.machine.apply_mount(machine, true, setup.frontend)
+}
+
+pub(super) async fn check(setup: &Setup) -> anyhow::Result<()> {
+    let machine = &setup.machine;
+    checks::own_clock()?;
+    checks::listen(machine).await?;
+    disks::check_unused(machine)?;
+    disks::check_usable(machine)?;
+    let file = setup.cluster_file()?;
+    ensure!(
+        !file.exists(),
+        "{} belongs to another cluster; move it away, or give another file with --cluster FILE",
+        file.display()
+    );
+    if let Some(kit) = &machine.kit {
+        ensure!(
+            !kit.exists(),
+            "{} already exists; give another file with --kit FILE",
+            kit.display()
+        );
+        let dir = kit.parent().context("a kit has a directory")?;
+        tempfile::tempfile_in(dir).with_context(|| {
+            format!(
+                "cannot write {}; give another file with --kit FILE",
+                kit.display()
+            )
+        })?;
+    }
+    Ok(())
+}
+
+pub(super) fn bootstrap_options(machine: &Machine) -> anyhow::Result<BootstrapOptions> {
+    let addresses = machine.metad_addresses();
+    Ok(BootstrapOptions {
+        name: machine
+            .name
+            .parse()
+            .context("give this machine a name with --name")?,
+        location: machine.location()?.clone(),
+        listen: addresses.listen.to_string(),
+        advertise: addresses.advertise,
+        data: machine.metad_dir(),
+        settings: ClusterSettings::default(),
+        certificate_life: None,
+        volume_grace: None,
+        agent_tokens: 0,
+    })
+}
+
+/// Returns the kit of the volume that an earlier run has created.
+async fn find_kit(
+    setup: &mut Setup,
+    admin: &ClusterConnection,
+    id: VolumeId,
+    given: Option<RecoveryKit>,
+) -> anyhow::Result<RecoveryKit> {
+    let name = match admin.client().volume_by_id(id).await {
+        Err(MetadError::NoSuchVolume(_)) => {
+            return setup.adopt_namesake().await.with_context(|| {
+                format!(
+                    "the volume {} has been removed; bring it back with `qsfs volume undelete`, or repeat this \
+                     command with --no-mount --no-s3",
+                    setup.machine.volume_name()
+                )
+            });
+        }
+        volume => volume?.name,
+    };
+    let written = || RecoveryKit::load(setup.machine.kit.as_ref()?).ok();
+    let kit = given.or_else(|| setup.saved_kit()).or_else(written);
+    kit.filter(|kit| kit.volume_id == id).with_context(|| {
+        format!("the kit of volume {name} is not on this machine; give it with --kit FILE")
+    })
+}
+
+/// Returns the kit of a volume whose id is not known. Only the first volume of a cluster is ever created.
+async fn find_or_create_volume(
+    setup: &Setup,
+    admin: &ClusterConnection,
+) -> anyhow::Result<RecoveryKit> {
+    let name = setup.machine.volume.clone().context("there is no volume")?;
+    let path = setup.machine.kit.clone().context("there is no kit")?;
+    let volumes = admin.client().volumes().await?;
+    if let Ok(kit) = RecoveryKit::load(&path)
+        && volumes.iter().any(|volume| volume.id == kit.volume_id)
+    {
+        return Ok(kit);
+    }
+    match &volumes[..] {
+        [] => {}
+        // An interruption has come between the volume and its key, so nothing can have been written.
+        [volume] if volume.name == name && volume.epoch.0 == 0 && !setup.saved.is_complete => {
+            admin
+                .apply(Mutation::DeleteVolume { volume: volume.id })
+                .await?;
+        }
+        _ => bail!(
+            "the kit of volume {name} is not on this machine; put it back at {}. If that volume was never made, run \
+             `qsfs volume create {name}`",
+            path.display()
+        ),
+    }
+    let new = NewVolume {
+        name,
+        geometry: None,
+        survive: None,
+        settings: VolumeSettings::default(),
+        kit: path.clone(),
+        keep_copy: true,
+    };
+    qsfs_admin::volume::create(admin, new, |text| setup.frontend.notice(text)).await?;
+    Ok(RecoveryKit::load(&path)?)
+}

@@ -1,0 +1,366 @@
+//! `qsfs join`: add this machine to a cluster.
+//!
+//! A machine with disks runs an agent. It also runs a metadata node if it is the first machine of the second or the
+//! third location. A machine without disks is a client. Any machine with a kit mounts its volume.
+
+use super::file::MountMode;
+use super::request::{JoinRequest, choose_address};
+use super::setup::Setup;
+use super::{checks, kits, questions};
+use crate::client::join_as_client;
+use crate::frontend::Frontend;
+use crate::roles::{Applicant, MetadChoice};
+use anyhow::{Context as _, bail, ensure};
+use qsfs_admin::internal::ClusterChoice;
+use qsfs_metad::JoinOptions;
+use qsfs_proto::ErrorKind;
+use qsfs_proto::api::{MetadError, Role};
+use qsfs_proto::context::Context;
+use qsfs_proto::internal::given_first;
+use qsfs_proto::token::JoinToken;
+use qsfs_volume::kit::RecoveryKit;
+use qsfs_zstor::id::ClientId;
+use qsfs_zstor::random::os_rng;
+use std::path::Path;
+use std::time::Duration;
+
+/// A container repeats its command at every start, and must also start without the cluster.
+const FOREGROUND_WAIT: Duration = Duration::from_secs(3);
+
+/// Adds this machine to a cluster. Without systemd, it then runs the processes until a signal comes.
+pub async fn join(
+    request: JoinRequest,
+    cluster: &ClusterChoice,
+    frontend: &'static dyn Frontend,
+) -> anyhow::Result<()> {
+    let mut setup = Setup::open(&request.machine, false, cluster, frontend).await?;
+    let token = read_token(&setup, &request)?;
+    setup.machine.has_metad |= request.voter && !setup.machine.is_node();
+    request.machine.apply_place(&mut setup.machine, frontend)?;
+    let given = read_kit(&mut setup, &request)?;
+    check_one_cluster(&setup, token.as_ref(), given.as_ref())?;
+    decide_roles(&mut setup, token.as_ref(), request.voter).await?;
+    follow_new_place(&mut setup);
+    let kit = given.clone().map(|kit| setup.choose_kit(kit));
+    let may_write = given.iter().chain(&kit).all(kits::may_write);
+    request
+        .machine
+        .apply_mount(&mut setup.machine, may_write, frontend)?;
+    let wait = request.machine.is_foreground.then_some(FOREGROUND_WAIT);
+    if let Some(kit) = given.as_ref().filter(|_| request.kit.is_some()) {
+        replace_refused_certificate(&mut setup, kit, wait).await?;
+    }
+    if let Some(kit) = &kit {
+        replace_read_only_certificate(&mut setup, kit, wait).await?;
+    }
+    let steps = async |setup: &mut Setup| {
+        let in_role = |role| token.as_ref().map(|token| token.for_role(role));
+        if setup.machine.has_metad {
+            if !setup.machine.metad_exists() {
+                join_metad(
+                    setup,
+                    token
+                        .as_ref()
+                        .context("repeat the command with its token")?,
+                )
+                .await?;
+            }
+            setup.start_metad().await?;
+        }
+        let token_of_agent = in_role(Role::Agent).map(|token| token.to_string());
+        if let Err(error) = setup.start_agent(token_of_agent).await {
+            if setup.machine.has_metad {
+                setup.frontend.notice(&format!(
+                    "the cluster counts on the metadata node of this machine now. Repeat this command, or run \
+                     `qsfs --local-admin metad remove {} --apply` on another machine with a metadata node",
+                    setup.machine.name
+                ));
+            }
+            return Err(error);
+        }
+        if setup.machine.has_metad {
+            setup.wait_for_backends(&setup.admin()?).await?;
+        }
+        let Some(kit) = &kit else { return Ok(()) };
+        let file = setup.cluster_file()?;
+        match in_role(Role::Client).filter(|_| !setup.machine.agent_exists()) {
+            _ if file.exists() => {}
+            Some(token) => {
+                let name = setup.machine.name.clone();
+                let join = async |settings: &_| join_as_client(&token, name, &file, settings).await;
+                setup.using_token(join).await?
+            }
+            None => Context::new(
+                given_first(setup.cluster.addresses(), &kit.endpoints),
+                kit.identity.clone(),
+                None,
+            )
+            .save(&file)?,
+        }
+        setup.start_volume(kit).await
+    };
+    setup.run(steps).await
+}
+
+/// The option `--home` of a mount depends on the location and the roles, which a client may still change.
+fn follow_new_place(Setup { machine, saved, .. }: &mut Setup) {
+    let has_changed = machine.location != saved.location || machine.has_metad != saved.has_metad;
+    if has_changed && let Some(mode @ (MountMode::Home | MountMode::Shared)) = machine.mount_as {
+        let mut options = machine.mount_options();
+        machine.set_mode(&mut options, mode);
+        machine.mount_options = Some(options);
+    }
+}
+
+/// Returns the refusal, if the cluster does not accept this certificate. `wait` shortens the client's own deadline.
+async fn refusal_of(
+    setup: &Setup,
+    context: &Context,
+    kit: &RecoveryKit,
+    wait: Option<Duration>,
+) -> Option<MetadError> {
+    let client = setup
+        .cluster
+        .apply_to(context.clone())
+        .client(ClientId::random(&mut os_rng()))
+        .ok()?;
+    let request = client.volume_by_id(kit.volume_id);
+    let answer = match wait {
+        Some(wait) => tokio::time::timeout(wait, request).await.ok()?,
+        None => request.await,
+    };
+    answer
+        .err()
+        .filter(|error| error.kind() == ErrorKind::AccessDenied)
+}
+
+/// Gives a client whose certificate is fenced, or of a former authority, that of the kit.
+async fn replace_refused_certificate(
+    setup: &mut Setup,
+    kit: &RecoveryKit,
+    wait: Option<Duration>,
+) -> anyhow::Result<()> {
+    let file = setup.cluster_file()?;
+    let Some(present) = Context::load(&file)
+        .ok()
+        .filter(|_| !setup.machine.is_node())
+    else {
+        return Ok(());
+    };
+    if !kit.identity.has_newer_authority_than(present.identity())
+        && refusal_of(setup, &present, kit, wait).await.is_none()
+    {
+        return Ok(());
+    }
+    take_certificate(setup, &present, kit, wait).await
+}
+
+/// Gives a machine that has joined as a reader the certificate of the kit, once its mount shall write.
+async fn replace_read_only_certificate(
+    setup: &mut Setup,
+    kit: &RecoveryKit,
+    wait: Option<Duration>,
+) -> anyhow::Result<()> {
+    let writes = setup.machine.mount_as != Some(MountMode::Reader);
+    match Context::load(&setup.cluster_file()?) {
+        Ok(present) if writes && present.identity().peer().is_read_only() => {
+            take_certificate(setup, &present, kit, wait).await
+        }
+        _ => Ok(()),
+    }
+}
+
+async fn take_certificate(
+    setup: &mut Setup,
+    present: &Context,
+    kit: &RecoveryKit,
+    wait: Option<Duration>,
+) -> anyhow::Result<()> {
+    let mut endpoints = present.endpoints().to_vec();
+    // A cluster that was recovered from a mirror has a new authority, and may have other addresses.
+    if kit.identity.has_newer_authority_than(present.identity()) {
+        endpoints.retain(|address| !kit.endpoints.contains(address));
+        endpoints.splice(0..0, kit.endpoints.iter().cloned());
+    }
+    let new = Context::new(endpoints, kit.identity.clone(), None);
+    if let Some(refusal) = refusal_of(setup, &new, kit, wait).await {
+        return Err(refusal)
+            .context("the kit is refused; an admin writes a new one with `qsfs key export-kit`");
+    }
+    new.save(&setup.cluster_file()?)?;
+    setup.has_new_certificate = true;
+    setup.restart_mount();
+    Ok(())
+}
+
+fn read_token(setup: &Setup, request: &JoinRequest) -> anyhow::Result<Option<JoinToken>> {
+    // The file of a used token may be gone when a container starts again.
+    if let Some(file) = request
+        .missing_token_file
+        .as_ref()
+        .filter(|_| !setup.machine.is_node())
+    {
+        bail!("the file {} with the token does not exist", file.display());
+    }
+    match &request.token {
+        Some(text) => Ok(Some(text.parse()?)),
+        None if setup.machine.is_node() || setup.machine.is_complete || request.kit.is_some() => {
+            Ok(None)
+        }
+        None => questions::ask(
+            setup.frontend,
+            "Which token has the previous machine printed? Press Enter if you only have a kit",
+        ),
+    }
+}
+
+/// Returns the kit that the user gives, or else the one that an earlier run has saved, and notes its volume.
+fn read_kit(setup: &mut Setup, request: &JoinRequest) -> anyhow::Result<Option<RecoveryKit>> {
+    let saved = setup.saved_kit();
+    let has_saved = saved.is_some();
+    // The owner may have taken the kit away after the first run.
+    let given = request
+        .kit
+        .as_ref()
+        .filter(|path| path.exists() || saved.is_none());
+    let kit = match given {
+        Some(path) => Some(RecoveryKit::load(path)?),
+        None if has_saved => saved,
+        None if setup.machine.is_complete => None,
+        None => questions::ask_with(
+            setup.frontend,
+            "Where is the recovery kit of the volume? Press Enter if this machine shall not read the files",
+            |path| RecoveryKit::load(Path::new(path)),
+        )?,
+    };
+    let machine = &mut setup.machine;
+    match &kit {
+        // A kit has the name that its volume had when it was written.
+        Some(kit) if machine.volume_id == Some(kit.volume_id) => {}
+        Some(kit) if has_saved && machine.volume.as_ref() != Some(&kit.volume) => bail!(
+            "this machine was set up with the volume {}; mount {} with `qsfs mount`, or with a service of its own",
+            machine.volume_name(),
+            kit.volume
+        ),
+        Some(kit) => {
+            machine.volume = Some(kit.volume.clone());
+            machine.volume_id = Some(kit.volume_id);
+        }
+        None if machine.is_complete => {}
+        None => ensure!(
+            machine.volume.is_none(),
+            "repeat the command with --kit, for the volume {}",
+            machine.volume_name()
+        ),
+    }
+    Ok(kit)
+}
+
+fn check_one_cluster(
+    setup: &Setup,
+    token: Option<&JoinToken>,
+    kit: Option<&RecoveryKit>,
+) -> anyhow::Result<()> {
+    let of_token = token.map(JoinToken::cluster);
+    let of_kit = kit.map(|kit| kit.cluster);
+    ensure!(
+        of_token.zip(of_kit).is_none_or(|(token, kit)| token == kit),
+        "the token and the kit belong to different clusters"
+    );
+    let file = setup.cluster_file()?;
+    if let (Some(cluster), true) = (of_token.or(of_kit), file.exists()) {
+        let present = Context::load(&file)?;
+        ensure!(
+            present.cluster() == cluster,
+            "{} belongs to another cluster; move it away, or give another file with --cluster FILE",
+            file.display()
+        );
+        if token.is_some_and(|token| token.ca_hash() != present.identity().authority().fingerprint)
+        {
+            setup.frontend.notice(&format!(
+                "the token is not used, because this machine has joined under another authority. If the cluster was \
+                 made anew from a mirror, move {} and {} away, empty the disks, and repeat this command",
+                setup.machine.data.display(),
+                file.display()
+            ));
+        }
+    }
+    Ok(())
+}
+
+/// Decides whether the machine gets a metadata node, and checks all that can be checked before the token is used.
+async fn decide_roles(
+    setup: &mut Setup,
+    token: Option<&JoinToken>,
+    wants_vote: bool,
+) -> anyhow::Result<()> {
+    let has_used_token = setup.machine.join_keys().exists() || setup.cluster_file()?.exists();
+    let machine = &mut setup.machine;
+    if machine.is_node() {
+        return Ok(());
+    }
+    let is_client = machine.backends.is_empty() && !wants_vote;
+    machine.has_metad = false;
+    ensure!(
+        !is_client || machine.volume.is_some(),
+        "this machine would have nothing to do; give its disks with --disk DIR, or a recovery kit with --kit FILE"
+    );
+    let token = match token {
+        _ if is_client && has_used_token => return Ok(()),
+        None if is_client => return checks::own_clock(),
+        None => bail!(
+            "a machine with disks needs a token; `qsfs token create --role metad` on a server makes one"
+        ),
+        Some(token) => token,
+    };
+    let applicant = Applicant {
+        token_role: token.role(),
+        has_disks: !machine.backends.is_empty(),
+        wants_vote,
+    };
+    applicant.check_token()?;
+    let location = (!is_client)
+        .then(|| machine.location().map(ToString::to_string))
+        .transpose()?;
+    let given = setup.cluster.addresses();
+    let cluster = checks::token_and_clock(token, given).await?;
+    let Some(location) = location else {
+        return Ok(());
+    };
+    let choice = applicant.choose_metad(
+        (&machine.name, &location),
+        (&cluster.metad_names, &cluster.locations),
+    )?;
+    machine.has_metad = choice == MetadChoice::Runs;
+    if choice == MetadChoice::NotAllowed {
+        setup.frontend.notice(&format!(
+            "{location} gets no metadata node, because this token is only for an agent"
+        ));
+    }
+    super::disks::check_usable(machine)?;
+    choose_address(machine, Some(&token.to_string()), setup.frontend)?;
+    checks::ports(machine, token, given).await
+}
+
+async fn join_metad(setup: &Setup, token: &JoinToken) -> anyhow::Result<()> {
+    let machine = &setup.machine;
+    let addresses = machine.metad_addresses();
+    let options = JoinOptions {
+        token: token.to_string(),
+        name: machine
+            .name
+            .parse()
+            .context("give this machine a name with --name")?,
+        location: machine.location()?.clone(),
+        listen: addresses.listen.to_string(),
+        advertise: addresses.advertise,
+        data: machine.metad_dir(),
+    };
+    setup
+        .using_token(async |settings| {
+            Ok(qsfs_metad::internal::join_with(options, settings)
+                .await
+                .map(drop)?)
+        })
+        .await
+}

@@ -1,0 +1,139 @@
+//! The steps of a set-up that concern its volume: the name, the kit, the mount and the gateway.
+
+use super::Setup;
+use crate::kits::{self, SavedKits};
+use crate::services::Service;
+use crate::systemd;
+use qsfs_admin::endpoints;
+use qsfs_admin::pinned_volume::{self, WithoutCluster};
+use qsfs_admin::renamed_volume;
+use qsfs_proto::context::Context;
+use qsfs_volume::kit::RecoveryKit;
+
+impl Setup {
+    fn context(&self) -> anyhow::Result<Context> {
+        Ok(endpoints::with_known(
+            self.cluster.apply_to(Context::load(&self.cluster_file()?)?),
+            None,
+        ))
+    }
+
+    fn saved_kits(&self) -> anyhow::Result<SavedKits> {
+        SavedKits::of(&self.machine, &self.context()?)
+    }
+
+    /// Returns the kit of the volume that mounts and commands of this user would use.
+    pub(crate) fn saved_kit(&self) -> Option<RecoveryKit> {
+        self.saved_kits().ok()?.find(self.machine.volume_id?)
+    }
+
+    /// Learns what has changed since the last run: the name of the volume, and the files of the services.
+    pub(super) async fn catch_up(&mut self) -> anyhow::Result<()> {
+        if self.machine.volume_id.is_none()
+            && let (Ok(kits), Ok(context)) = (self.saved_kits(), self.context())
+        {
+            self.machine.volume_id = kits.guess_volume(&context);
+        }
+        // In the foreground, the metadata node does not run yet.
+        if self.supervisor.is_none() {
+            self.follow_name().await?;
+            systemd::read_settings(&mut self.machine)?;
+        }
+        Ok(())
+    }
+
+    /// Notes the present name of the volume.
+    pub(crate) async fn follow_name(&mut self) -> anyhow::Result<()> {
+        let (Some(id), Ok(context)) = (self.machine.volume_id, self.context()) else {
+            return Ok(());
+        };
+        let present =
+            pinned_volume::present_name(&context, id, WithoutCluster::UseLastName).await?;
+        if let Some(name) = present.or_else(|| pinned_volume::last_name(&context, id)) {
+            self.machine.rename_volume(name);
+        }
+        Ok(())
+    }
+
+    /// Continues with the volume that was created on this machine under the name of a removed one, as the mount does.
+    pub(crate) async fn adopt_namesake(&mut self) -> Option<RecoveryKit> {
+        let id = renamed_volume::present_id(&self.context().ok()?, self.machine.volume.as_ref()?)
+            .await?;
+        let kit = self.saved_kits().ok()?.find(id)?;
+        self.machine.volume_id = Some(id);
+        Some(kit)
+    }
+
+    /// Makes the machine restart its mount and its gateway, because they get another key or certificate.
+    pub(crate) fn restart_mount(&mut self) {
+        self.machine
+            .outdated
+            .extend([Service::Mount, Service::Gateway]);
+    }
+
+    /// Returns the kit to continue with. A given kit that improves on the saved one is work for a finished machine.
+    pub(crate) fn choose_kit(&mut self, given: RecoveryKit) -> RecoveryKit {
+        match self.saved_kit() {
+            Some(saved) if !kits::improves(&given, &saved) => {
+                let is_as_good = !kits::improves(&saved, &given);
+                if is_as_good { given } else { saved }
+            }
+            _ => {
+                if let Some(file) = self.machine.mount_options().value("kit") {
+                    self.frontend.notice(&format!(
+                        "the options of the mount name the kit {file}; replace that file too, or give \
+                         --unset-mount-option kit"
+                    ));
+                }
+                self.restart_mount();
+                given
+            }
+        }
+    }
+
+    /// Saves the kit for this user, and starts the mount and the gateway.
+    pub(crate) async fn start_volume(&mut self, kit: &RecoveryKit) -> anyhow::Result<()> {
+        self.follow_name().await?;
+        self.saved_kits()?.keep(kit)?;
+        for service in self.machine.volume_services() {
+            if service == Service::Gateway {
+                self.give_kit_to_gateway(kit)?;
+            }
+            if self.supervisor.is_none() {
+                systemd::write_settings(
+                    &self.machine,
+                    service,
+                    self.cluster.file(),
+                    self.frontend,
+                )?;
+            }
+        }
+        for service in self.machine.volume_services() {
+            self.start(service, self.machine.outdated.contains(&service))
+                .await?;
+            self.machine.outdated.remove(&service);
+            self.machine.save()?;
+        }
+        Ok(())
+    }
+
+    /// A kit that the owner has installed stays, unless this one is better or its certificate has been refused.
+    fn give_kit_to_gateway(&mut self, kit: &RecoveryKit) -> anyhow::Result<()> {
+        let path = match self.supervisor {
+            Some(_) => self.machine.gateway_dir().join("gateway.kit"),
+            None => systemd::gateway_kit(&self.machine),
+        };
+        let stays = RecoveryKit::load(&path).is_ok_and(|kept| match self.has_new_certificate {
+            true => kept.volume_id == kit.volume_id && kits::improves(&kept, kit),
+            false => !kits::improves(kit, &kept),
+        });
+        if !stays {
+            self.machine.outdated.insert(Service::Gateway);
+            kits::save_in_new_dir(kit, &path)?;
+        }
+        match self.supervisor {
+            Some(_) => Ok(()),
+            None => systemd::give_to_gateway(&path),
+        }
+    }
+}
