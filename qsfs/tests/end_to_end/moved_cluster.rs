@@ -1,4 +1,4 @@
-//! A cluster whose only metadata node has moved is found again, by the advice of the errors.
+//! A cluster whose metadata nodes have moved is found again: by itself, or by the advice of the errors.
 
 use crate::harness::PROGRAM;
 use crate::manual_cluster::ManualCluster;
@@ -91,4 +91,37 @@ fn every_process_takes_a_new_address_once_and_keeps_it() {
         .run(["key", "verify-kit", "--kit", &kit])
         .code_is(3)
         .fails_naming(&["have moved", "export-kit"]);
+}
+
+/// An agent asked for the addresses only every 15 to 60 seconds. If all nodes moved within that time, it lost the cluster
+/// for good, and mounts could not use its location.
+#[test]
+fn an_agent_follows_nodes_that_move_in_quick_succession() {
+    let mut cluster = ManualCluster::with_three_nodes("--heartbeat 300ms");
+    cluster.join_agent("a1", "ams", 1, &[]);
+    cluster.wait_for(3, 1);
+    // The leader moves last, so that no election and no redirection teaches the agent an address.
+    wait_for_success("m3 to lead", || cluster.run(&["metad", "transfer", "m3"]));
+    // A start begins the pause between two routine refreshes.
+    cluster.daemons.stop("a1");
+    cluster.daemons.serve("agent", "a1", &[]);
+    cluster.wait_for(3, 1);
+    for name in ["m1", "m2"] {
+        let new = free_address();
+        cluster.daemons.stop(name);
+        cluster.daemons.serve("metad", name, &["--listen", &new]);
+        wait_for_success("the move", || {
+            cluster.run(&["metad", "set-address", name, &new, "--apply"])
+        });
+        cluster.wait_for(3, 1);
+    }
+    // Only a pause shows this fault: a wait for the saved addresses would also end at the next routine refresh.
+    std::thread::sleep(Duration::from_secs(3));
+    let sessions = |log: &str| log.matches("session with metad begins").count();
+    let before = sessions(&cluster.daemons.log("a1"));
+    cluster.daemons.kill("m3");
+    wait_for("a session with the new leader", || {
+        let log = cluster.daemons.log("a1");
+        holds(sessions(&log) > before, log)
+    });
 }
