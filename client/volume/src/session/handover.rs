@@ -195,7 +195,7 @@ impl Session {
             None => age,
             Some(since) => FollowerAge {
                 current_at: age.current_at.min(since),
-                problem: "the key was rotated; give this mount the new recovery kit".to_owned(),
+                problem: qsfs_proto::internal::KEY_WAS_ROTATED.to_owned(),
             },
         }
     }

@@ -45,7 +45,7 @@ pub enum SyncError {
     Settle(#[from] SettleError),
     /// Everything is committed, some of it below policy.
     #[error(
-        "everything is committed, but {datafiles} datafiles are below policy ({missing}); they are re-silvered when \
+        "everything is committed, but {datafiles} datafiles are below policy ({missing}); they are repaired when \
          that is possible{ALLOW_DEGRADED_ADVICE}"
     )]
     BelowPolicy {
@@ -139,9 +139,7 @@ impl Session {
             progress(Progress {
                 done_bytes: total_bytes,
                 total_bytes,
-                blocked: format!(
-                    "{datafiles} datafiles are below policy until they are re-silvered"
-                ),
+                blocked: format!("{datafiles} datafiles are below policy until they are repaired"),
                 ..Progress::default()
             });
         };

@@ -3,7 +3,7 @@
 use super::findings::StatusInputs;
 use super::{LeaderView, StateView};
 use qsfs_proto::api::{FollowerReport, Intent, ProcessReport, Volume};
-use qsfs_proto::internal::VolumeSegment;
+use qsfs_proto::internal::{KEY_WAS_ROTATED, VolumeSegment};
 use qsfs_proto::status::{Finding, FindingKind, StatusVerdict, VolumeStatus, holds_tails};
 use qsfs_proto::units;
 use qsfs_zstor::id::BackendId;
@@ -76,7 +76,8 @@ pub(super) fn find(volume: &VolumeStatus, found: &mut Vec<Finding>) {
                 follower.problem(),
             );
         }
-        if follower.age_ms > FOLLOWER_AGE_MAX_MS {
+        // Without the key, a follower cannot catch up by itself.
+        if follower.age_ms > FOLLOWER_AGE_MAX_MS || follower.problem == KEY_WAS_ROTATED {
             let age = units::seconds(follower.age_ms / 1_000);
             warn(
                 FindingKind::FollowerBehind,
@@ -100,20 +101,26 @@ pub(super) fn describe_exposed(
         id: segment.id,
     };
     let mut members = segment.members.clone();
+    // The writer learns of a dead member only some seconds after metad.
     members.retain(|member| {
-        let absent = view
-            .facts
-            .get(member)
-            .and_then(|facts| facts.absent_tails.as_ref());
-        absent.is_none_or(|absent| absent.readable.contains(&wanted))
+        view.facts.get(member).is_none_or(|facts| {
+            facts.problem.is_empty()
+                && facts
+                    .absent_tails
+                    .as_ref()
+                    .is_none_or(|absent| absent.readable.contains(&wanted))
+        })
     });
     let backends = state
         .backends
         .iter()
         .filter(|(backend, _)| members.contains(&backend.id));
     let mut locations = backends.map(|(backend, _)| &backend.location);
-    let first = locations.next()?;
     let is_pushed = status.tail.is_some() && status.at_risk_bytes == 0;
+    let Some(first) = locations.next() else {
+        return (status.tail.is_some() && !is_pushed)
+            .then(|| "Changes that are not pushed yet exist only on the writer.".to_owned());
+    };
     (volume.policy.survive_locations > 0 && !is_pushed && locations.all(|other| other == first))
         .then(|| format!("Changes that are not pushed yet can be read only at {first}."))
 }
@@ -149,7 +156,28 @@ pub(super) fn find_blocked_drains(
 
 #[cfg(test)]
 mod tests {
-    use super::{FollowerReport, ProcessReport, followers};
+    use super::*;
+
+    /// After a rotation, the status stayed `ok` for 30 seconds although the followers had stopped.
+    #[test]
+    fn a_follower_without_the_newest_key_is_reported_at_once() {
+        for (problem, count) in [(KEY_WAS_ROTATED, 1), ("metad does not answer", 0)] {
+            let follower = FollowerReport {
+                age_ms: 1_000,
+                problem: problem.to_owned(),
+                ..FollowerReport::default()
+            };
+            let mut found = Vec::new();
+            find(
+                &VolumeStatus {
+                    followers: vec![follower],
+                    ..VolumeStatus::default()
+                },
+                &mut found,
+            );
+            assert_eq!(found.len(), count, "{found:?}");
+        }
+    }
 
     #[test]
     fn a_replaced_follower_is_listed_once_with_its_new_process() {

@@ -432,7 +432,7 @@ impl Tree {
             let full = if full == 0 {
                 String::new()
             } else {
-                format!(", {full} full")
+                format!(", {full} full or not answering")
             };
             format!(
                 "{location}: {} on {}{full}",
