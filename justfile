@@ -18,11 +18,11 @@ check-api *ARGS:
 
 # Upgrade running clusters of the last two releases under load, one process at a time; --help lists ARGS
 test-upgrade *ARGS:
-    cargo build -p qsfs && tools/test-upgrade target/debug/qsfs {{ARGS}}
+    cargo build && tools/test-upgrade target/debug/qsfs {{ARGS}}
 
 # Run pjdfstest from the directory SUITE on a mount; needs root. With --shared, on a shared mount that does not lead
 pjdfstest SUITE *ARGS:
-    cargo build -p qsfs && tools/test-pjdfstest target/debug/qsfs {{SUITE}} {{ARGS}}
+    cargo build && tools/test-pjdfstest target/debug/qsfs {{SUITE}} {{ARGS}}
 
 # Compare with a plain directory and, as root, MooseFS, and update docs/reference/benchmarks.md; --help lists ARGS. Without ARGS, bench-idle and bench-disks follow
 bench *ARGS:
@@ -33,21 +33,21 @@ bench *ARGS:
 
 # Measure the wake-ups, traffic and disk requests of an idle cluster, in nine minutes; needs root; --help lists ARGS
 bench-idle *ARGS:
-    cargo build --release && tools/bench-idle target/release/qsfs {{ARGS}}
+    cargo build --release -p qsfs && tools/bench-idle target/release/qsfs {{ARGS}}
 
 # Measure pushes, reads and repairs on modelled spinning disks, beside dd and MooseFS; needs root; --help lists ARGS
 bench-disks *ARGS:
     -tools/bench-moosefs target/moosefs
-    cargo build --release && cargo run -p qsfs-jepsen-tests --bin qsfs-bench-disks -- --program target/release/qsfs --moosefs target/moosefs {{ARGS}}
+    cargo build --release -p qsfs && cargo run -p qsfs-jepsen-tests --bin qsfs-bench-disks -- --program target/release/qsfs --moosefs target/moosefs {{ARGS}}
 
 # Measure pushes, reads and repairs over emulated links, such as `just bench-wan home push`; needs root; --help lists ARGS
 bench-wan *ARGS:
     -tools/bench-moosefs target/moosefs
-    cargo build --release && QSFS_MOOSEFS="{{justfile_directory()}}/target/moosefs" cargo run -p qsfs-jepsen-tests --bin qsfs-bench-wan -- --program target/release/qsfs {{ARGS}}
+    cargo build --release -p qsfs && QSFS_MOOSEFS="{{justfile_directory()}}/target/moosefs" cargo run -p qsfs-jepsen-tests --bin qsfs-bench-wan -- --program target/release/qsfs {{ARGS}}
 
 # Compare the S3 gateway with SeaweedFS and Garage (on PATH, or installed with micromamba); --help lists ARGS
 bench-s3 *ARGS:
-    cargo build --release && set -f && tools/bench-s3 target/release/qsfs {{ARGS}}
+    cargo build --release -p qsfs && set -f && tools/bench-s3 target/release/qsfs {{ARGS}}
 
 # Measure how much space a volume takes, and how much compaction copies
 bench-space *ARGS:
@@ -79,11 +79,11 @@ fuzz SECONDS="5" *TARGETS:
 
 # Test real metadata nodes under network partitions, kill -9, full disks and other faults; --help lists ARGS
 jepsen *ARGS:
-    cargo build -p qsfs && cargo run -p qsfs-jepsen-tests --bin qsfs-faults -- run {{ARGS}}
+    cargo build && cargo run -p qsfs-jepsen-tests --bin qsfs-faults -- run {{ARGS}}
 
 # Use a mounted volume as people and programs do, and compare everything with a model; --help lists ARGS
 soak-volume *ARGS:
-    cargo build -p qsfs && cargo run -p qsfs-jepsen-tests --bin qsfs-soak -- {{ARGS}}
+    cargo build && cargo run -p qsfs-jepsen-tests --bin qsfs-soak -- {{ARGS}}
 
 # Switch homes off under a writer, and check what their disks give; needs root
 soak-homes SECONDS="600" SEED="1":
@@ -91,11 +91,11 @@ soak-homes SECONDS="600" SEED="1":
 
 # Let a cluster live through three years in compressed time, and print what it costs at each age
 life PUSHES="100000":
-    cargo build --release && cargo run --release -p qsfs-jepsen-tests --bin qsfs-soak -- --life {{PUSHES}}
+    cargo build --release -p qsfs && cargo run --release -p qsfs-jepsen-tests --bin qsfs-soak -- --life {{PUSHES}}
 
 # Make writers fail under load, check their standbys and print the times; needs root; --help lists ARGS
 failover *ARGS:
-    cargo build --release && cargo run -p qsfs-jepsen-tests --bin qsfs-failover -- --program target/release/qsfs {{ARGS}}
+    cargo build --release -p qsfs && cargo run -p qsfs-jepsen-tests --bin qsfs-failover -- --program target/release/qsfs {{ARGS}}
 
 # Run three tests for longer than `just test` does, MINUTES each: a mounted volume, simulated metadata nodes, and real ones under faults
 soak MINUTES="10":
@@ -111,6 +111,10 @@ sim SEED="1" *ARGS:
 dist *ARGS:
     packaging/build {{ARGS}}
 
+# Run the gate of a release, and write the files to publish; --help lists ARGS
+release *ARGS:
+    tools/release {{ARGS}}
+
 # Build the Debian package target/debian/qsfs.deb
 deb:
     packaging/build-deb
@@ -121,7 +125,7 @@ test-deb *STEPS:
 
 # Drain, switch off and upgrade three real kubelets under a writing pod; needs root. ARGS: --ipv6, --quick
 test-kubernetes *ARGS:
-    cargo build -p qsfs && packaging/test/kubernetes target/debug/qsfs {{ARGS}}
+    cargo build && packaging/test/kubernetes target/debug/qsfs {{ARGS}}
 
 # Write the plain Kubernetes manifests from the Helm chart
 manifests:

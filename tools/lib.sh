@@ -73,7 +73,7 @@ keep_sudo() {
   (while sleep 60 && kill -0 $$ && sudo -n -v; do :; done) &>/dev/null &
 }
 
-# Installs what `cargo build` needs, and selects the settings with which a first build is quickest.
+# Installs what `cargo build` needs.
 prepare_build() {
   local wanted have
   wanted=$(sed -n 's/^rust-version = "\(.*\)"/\1/p' Cargo.toml)
@@ -84,10 +84,6 @@ prepare_build() {
     return 1
   fi
   install_packages ca-certificates gcc libc6-dev make fuse3
-  # Debug information costs time to compile and to link. Panics name their line without it.
-  export CARGO_PROFILE_DEV_DEBUG=${CARGO_PROFILE_DEV_DEBUG:-false}
-  # Incremental compilation slows down the first build. CARGO_INCREMENTAL=1 pays off if you edit the source.
-  export CARGO_INCREMENTAL=${CARGO_INCREMENTAL:-0}
 }
 
 # install_cargo_tool NAME VERSION: conda-forge has it built; compiling it takes minutes.

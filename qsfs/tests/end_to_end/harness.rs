@@ -3,14 +3,19 @@
 use qsfs_jepsen_tests::dev_cluster::skip_reason;
 use qsfs_jepsen_tests::losses::ThreeLocations;
 use qsfs_jepsen_tests::{Daemons, DevCluster, DevOptions};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 /// Path of the program under test.
 pub(crate) const PROGRAM: &str = env!("CARGO_BIN_EXE_qsfs");
 
+/// Returns the program for the soak tests. `tools/release` names the one that is shipped.
+pub(crate) fn soaked_program() -> PathBuf {
+    std::env::var_os("QSFS_TEST_PROGRAM").map_or(PROGRAM.into(), PathBuf::from)
+}
+
 /// Creates a directory in which a test starts daemons one by one.
 pub(crate) fn daemons() -> Daemons {
-    Daemons::new(Path::new(PROGRAM))
+    Daemons::new(&soaked_program())
 }
 
 /// Starts `qsfs dev` with these options. Returns `None` if this machine cannot mount.

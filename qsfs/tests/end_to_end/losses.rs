@@ -41,7 +41,7 @@ fn every_single_loss_is_survived_as_the_manual_says() {
     let Some(mut cluster) = three_locations() else {
         return;
     };
-    let manual = include_str!("../../../docs/guide/recovery.md").lines();
+    let manual = include_str!("../../../docs/reference/recovery.md").lines();
     let rows: Vec<_> = manual
         .skip_while(|line| !line.starts_with("| what is lost |"))
         .skip(2)

@@ -9,7 +9,10 @@ use qsfs_proto::status::Status;
 use qsfs_zstor::id::ClientId;
 use serde_json::Value;
 
-const PAGE: &str = include_str!("../../../docs/guide/metadata-recovery.md");
+const PAGE: &str = concat!(
+    include_str!("../../../docs/guide/metadata-recovery.md"),
+    include_str!("../../../docs/reference/recovery.md")
+);
 
 /// A volume that is shared by `~/a` and `~/b`. It has the file `new`, and a retained state has the file `old`.
 struct SharedCluster {

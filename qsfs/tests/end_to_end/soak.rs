@@ -1,12 +1,11 @@
 //! Short soak tests of a mounted volume. `just soak` and `just soak-volume` run longer, with other seeds.
 
-use crate::harness::PROGRAM;
+use crate::harness::soaked_program;
 use qsfs_jepsen_tests::dev_cluster::skip_reason;
 use qsfs_jepsen_tests::life::{self, LifeOptions};
 use qsfs_jepsen_tests::requirements::skip;
 use qsfs_jepsen_tests::soak::mixed::{self, MixedOptions, SoakEvent};
 use qsfs_jepsen_tests::soak::{SMALL_CAPACITY, SoakOptions, run};
-use std::path::PathBuf;
 use std::time::Duration;
 
 #[test]
@@ -18,7 +17,7 @@ fn a_busy_volume_has_what_was_written_and_gives_back_the_rest() {
         seed: 1,
         time: Duration::from_secs(20),
         capacity: SMALL_CAPACITY.into(),
-        binary: PathBuf::from(PROGRAM),
+        binary: soaked_program(),
     });
     println!("{}", report.unwrap());
 }
@@ -40,7 +39,7 @@ fn mounts_show_only_true_states_through_commands_failures_and_restores() {
         seed: 1,
         time: Duration::from_secs(170),
         events,
-        binary: PathBuf::from(PROGRAM),
+        binary: soaked_program(),
     });
     println!("{}", report.unwrap());
 }
@@ -54,7 +53,7 @@ fn the_costs_of_a_cluster_level_off_within_three_years() {
     life::run(&LifeOptions {
         seed: 1,
         pushes: 1_200,
-        binary: PathBuf::from(PROGRAM),
+        binary: soaked_program(),
     })
     .unwrap();
 }

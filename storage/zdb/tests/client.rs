@@ -1,5 +1,5 @@
 //! Tests the client with this project's server over TCP, unix socket and TLS, with misbehaving
-//! servers, and with the original 0-db if `QSFS_TEST_ZDB=host:port` is set.
+//! servers, and, with `--ignored`, with the original 0-db at `QSFS_TEST_ZDB=host:port`.
 #![expect(clippy::unwrap_used, reason = "tests")]
 
 use bytes::Bytes;
@@ -583,13 +583,10 @@ async fn an_endless_answer_is_not_buffered() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs a running server of the original 0-db, which Debian does not have"]
 async fn works_with_the_original_zdb() {
-    let Ok(endpoint) = std::env::var("QSFS_TEST_ZDB") else {
-        // `cargo test` would hide what `eprintln` writes.
-        let line = b"skipped: works_with_the_original_zdb: QSFS_TEST_ZDB=host:port is not set\n";
-        std::io::Write::write_all(&mut std::io::stderr(), line).unwrap();
-        return;
-    };
+    let endpoint =
+        std::env::var("QSFS_TEST_ZDB").expect("QSFS_TEST_ZDB=host:port names the server");
     let admin = ZdbClient::new(ClientConfig::new(endpoint.clone(), "default"));
     let name = format!("qsfs-test-{}", std::process::id());
     let done = admin.command(&[b"NSNEW", name.as_bytes()]).await;

@@ -1,6 +1,6 @@
 //! Machines for tests, each with a home directory and a loopback address of its own.
 
-use crate::harness::{PROGRAM, daemons};
+use crate::harness::{daemons, soaked_program};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use qsfs_jepsen_tests::binary::{Binary, CommandOutput};
@@ -44,7 +44,7 @@ impl Site {
             fs::create_dir_all(self.base().join(name).join(disk)).unwrap();
         }
         Machine {
-            qsfs: Binary::new(PROGRAM, self.base().join(name)),
+            qsfs: Binary::new(soaked_program(), self.base().join(name)),
             address: format!(
                 "127.{}.{low}.{}",
                 high | 0x80,
