@@ -148,6 +148,9 @@ fn slow_links_cause_no_election() {
             let lines = ended.output.lines();
             let later = lines.filter(|line| line.contains(" term ") && !line.contains(" term 1 "));
             assert!(ended.clean, "seed {seed}: {}", ended.output);
+            // Without this, a trace that names its terms in another way would pass.
+            let led = ended.output.matches(" term 1 led by ").count();
+            assert!(led >= 3, "seed {seed}: {}", ended.output);
             assert_eq!(later.collect::<Vec<_>>(), [""; 0], "seed {seed}");
         },
     );
