@@ -33,31 +33,37 @@ impl ComparisonTable {
             .push(value);
     }
 
-    /// Formats the table as Markdown, with the ratios to the first system in parentheses.
+    /// Formats the results as two tables of Markdown: the values, and their ratios to those of the first system.
     pub(crate) fn markdown(&self, systems: &[&str]) -> String {
-        let mut text = format!(
-            "| work | unit | {} |\n| --- | --- |{}\n",
-            systems.join(" | "),
-            " ---: |".repeat(systems.len())
-        );
+        let head = |first: &str, systems: &[&str]| {
+            let columns = " ---: |".repeat(systems.len());
+            format!(
+                "| {first} | unit | {} |\n| --- | --- |{columns}\n",
+                systems.join(" | ")
+            )
+        };
+        let mut values = head("work", systems);
+        let mut ratios = head(&format!("ratio to the {}", systems[0]), &systems[1..]);
         for row in &self.rows {
-            let result =
-                |system: &str| median(self.results.get(&(row.clone(), system.to_owned()))?.clone());
-            let cells = systems
-                .iter()
-                .map(|system| match (result(system), result(systems[0])) {
-                    (None, _) => "-".to_owned(),
-                    (Some(value), Some(base)) if *system != systems[0] => {
-                        format!("{} ({})", number(value), ratio(value / base))
-                    }
-                    (Some(value), _) => number(value),
-                });
-            text.push_str(&format!(
-                "| {row} | {} |\n",
-                cells.collect::<Vec<_>>().join(" | ")
-            ));
+            let result = |system: &&str| {
+                median(
+                    self.results
+                        .get(&(row.clone(), (*system).to_owned()))?
+                        .clone(),
+                )
+            };
+            let line = |systems: &[&str], format: &dyn Fn(f64) -> String| {
+                let cells = systems
+                    .iter()
+                    .map(|system| result(system).map_or_else(|| "-".to_owned(), format));
+                format!("| {row} | {} |\n", cells.collect::<Vec<_>>().join(" | "))
+            };
+            values += &line(systems, &number);
+            if let Some(base) = result(&systems[0]) {
+                ratios += &line(&systems[1..], &|value| ratio(value / base));
+            }
         }
-        text
+        format!("{values}\n{ratios}")
     }
 }
 
