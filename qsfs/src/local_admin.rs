@@ -19,8 +19,8 @@ fn node_in(dir: &Path) -> Option<PathBuf> {
         .find(|data| data.join("node.toml").exists())
 }
 
-/// Returns the identity of a local admin of the node in `data`. The default is the node beside the cluster file that the
-/// user has named, or else the node of the service.
+/// Returns the identity of a local admin of the node in `data`. The default is the node beside the cluster file that
+/// the user has named, or else the node of the service.
 pub(crate) fn context(data: Option<&Path>, cluster: &ClusterChoice) -> anyhow::Result<Context> {
     let named = cluster.named_file();
     let dir = data.map(|data| node_in(data).unwrap_or_else(|| data.to_owned()));

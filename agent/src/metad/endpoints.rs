@@ -2,7 +2,7 @@
 //! find the others when that node is gone, also after a restart.
 //!
 //! Every change of the members grows the log, so the agent sends a report within a heartbeat, and the answer names the
-//! new members. The routine refresh is for nodes of earlier versions, and for an agent whose reports do not get through.
+//! new members. The routine refresh is for nodes of earlier versions, and for reports that do not get through.
 
 use crate::config::{AgentConfig, AgentDir};
 use qsfs_proto::api::MetadError;

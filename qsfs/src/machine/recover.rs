@@ -137,8 +137,8 @@ impl VolumeRecovery for FromMirror<'_> {
         let answering = answering_nodes(kit).await;
         ensure!(
             answering.is_empty(),
-            "the cluster of this kit still answers at {}. If it has lost data, `qsfs fsck {} --repair --from TARGET` takes \
-         that from the mirror. To rehearse a recovery, run `qsfs init` here first, and leave out --disk",
+            "the cluster of this kit still answers at {}. If it has lost data, `qsfs fsck {} --repair --from TARGET` \
+             takes that from the mirror. To rehearse a recovery, run `qsfs init` here first, and leave out --disk",
             answering.join(", "),
             kit.volume
         );

@@ -93,8 +93,8 @@ fn every_process_takes_a_new_address_once_and_keeps_it() {
         .fails_naming(&["have moved", "export-kit"]);
 }
 
-/// An agent asked for the addresses only every 15 to 60 seconds. If all nodes moved within that time, it lost the cluster
-/// for good, and mounts could not use its location.
+/// An agent asked for the addresses only every 15 to 60 seconds. If all nodes moved within that time, it lost the
+/// cluster for good, and mounts could not use its location.
 #[test]
 fn an_agent_follows_nodes_that_move_in_quick_succession() {
     let mut cluster = ManualCluster::with_three_nodes("--heartbeat 300ms");

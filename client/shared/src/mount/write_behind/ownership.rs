@@ -93,7 +93,7 @@ impl SharedMount {
             target: replica.namespace().target(root)?.unwrap_or_default(),
         };
         let mut creation = Operation::new(0, file.btime, creation);
-        // An export without the volume needs the inherited ACLs, because the mode alone would open the root to its group.
+        // An export without the volume needs the inherited ACLs. The mode alone would open the root to its group.
         for name in [ACCESS_ACL, DEFAULT_ACL] {
             let value = replica.namespace().xattr(root, name)?;
             creation.also.extend(value.map(|value| Action::SetXattr {
