@@ -77,10 +77,14 @@ impl Drop for Frozen<'_> {
 }
 
 fn start() -> Option<DevCluster> {
+    start_with("--locations 3 --backends 1 --policy 2+1 --lease-ttl 10s")
+}
+
+fn start_with(options: &str) -> Option<DevCluster> {
     if !is_root_to("mount a small disk") || !has_programs(&["mkfs.ext4", "fsfreeze", "python3"]) {
         return None;
     }
-    patient_cluster("--locations 3 --backends 1 --policy 2+1 --push-interval 15m --lease-ttl 10s")
+    patient_cluster(&format!("{options} --push-interval 15m"))
 }
 
 fn write_durably(dir: &Path, name: &str) -> io::Result<()> {

@@ -1,7 +1,9 @@
 //! Disks of backends that fail every request for some time, while their filesystem stays mounted.
 
-use super::{LoopDisk, start, write_durably};
+use super::{LoopDisk, start, start_with, write_durably};
+use nix::sys::signal::Signal;
 use qsfs_jepsen_tests::dev_cluster::shell;
+use qsfs_jepsen_tests::failover::ClientMachine;
 use qsfs_jepsen_tests::wait::holds;
 use qsfs_jepsen_tests::{DevCluster, wait_for};
 use qsfs_proto::status::FindingKind;
@@ -87,4 +89,30 @@ fn a_disk_is_down_while_it_fails_and_is_named_after_the_third_time() {
         text.contains(&format!("backend-1 on loc1/{AGENT}) has failed 3 times")),
         "{text}"
     );
+}
+
+/// The status counted on the tail on a dead disk until the writer had replaced that member.
+#[test]
+fn the_status_does_not_count_on_a_tail_whose_disk_is_dead() {
+    let Some(cluster) = start_with("--locations 2 --backends 1 --policy 1+1") else {
+        return;
+    };
+    cluster.on_mount(&["umount"], &[]).ok();
+    cluster.kill(&[AGENT]);
+    let disk = LoopDisk::under(&cluster.data().join(AGENT).join("data/backend-1"));
+    cluster.start_again(&[AGENT]);
+    wait_for_backend(&cluster, "up");
+    let writer = ClientMachine::mount(&cluster, 1, &["--fsync", "remote"]);
+    write_durably(&writer.dir, "unpushed").unwrap();
+    let survives = cluster.volume().unwrap().survives;
+    assert!(!survives.contains("not pushed yet"), "{survives}");
+
+    // A writer that is stopped cannot replace the member, so only metad can tell.
+    writer.signal(Signal::SIGSTOP);
+    disk.kill();
+    wait_for("the status to name the place that is left", || {
+        let survives = cluster.volume()?.survives;
+        holds(survives.contains("can be read only at loc2"), survives)
+    });
+    writer.signal(Signal::SIGCONT);
 }
