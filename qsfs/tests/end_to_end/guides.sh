@@ -141,6 +141,7 @@ page quiet-disks 'agent set' 'agent set --data dev/agent-loc1-1/data' /var/lib/q
 page metadata-nodes tower metad-3 '--role metad' '--role metad >metad.token' \
   TOKEN "--token-file metad.token --name m4 --listen $m4 --data m4 --no-serve" photos-new.kit moved.kit \
   /var/lib/qsfs/metad dev/metad-1/data /backup/ backup/ 'qsfs --local-admin metad set-address' :
+page at-home
 qsfs umount m/photos
 
 for file in "$repository"/docs/guide/*.md; do

@@ -129,7 +129,7 @@ impl Replicator {
                     && !self.writer.members().is_empty()
                     && !self.writer.is_durable() =>
             {
-                "the agents that answer could all fail together".to_owned()
+                "the disks that answer and have room for a tail could all fail together".to_owned()
             }
             Ok(())
                 if self.is_remote()

@@ -179,10 +179,16 @@ fn unchanged_data_does_not_cross_the_line_after_an_outage() {
 
 /// Pushes a photo while the second home is off. That home then gets the metadata, but no shards.
 pub(super) fn fall_behind(household: &mut Household, photo: u64) {
+    fall_behind_after(household, photo, |_| {});
+}
+
+/// Like [`fall_behind`], and calls `before_push` when the photo is written.
+fn fall_behind_after(household: &mut Household, photo: u64, before_push: impl Fn(&Household)) {
     household.run(Ams, "heal pause").ok();
     household.power_off(Par);
     household.wait_for_backends(Par, ABSENT);
     ALBUM.add(&household.mount(), photo);
+    before_push(household);
     household.push();
     household.power_on(Par, 100.0);
     household.wait_for_backends(Par, &["up"]);
@@ -283,7 +289,8 @@ fn a_takeover_keeps_the_tail_of_the_safe_state_and_sets_the_rest_aside() {
         let (found, printed) = household.extract(&household.freeze(), Ams, &ALBUM, "");
         holds(found.complete.contains(&2), printed)
     });
-    fall_behind(&mut household, 3);
+    // A takeover continues only a tail that had ended before the next push. The page of known faults says so.
+    fall_behind_after(&mut household, 3, wait_for_tail_at_main_home);
     lose_main_home(&mut household);
     assert_eq!(
         ALBUM.read(&household.machine(Par).mount()).complete,

@@ -22,6 +22,8 @@ fn cut_off(layout: HomeLayout) -> Option<Household> {
         ALBUM.add(&household.mount(), number);
         household.run(Ams, "sync @-mount").ok();
     }
+    // The mount may have stored the first photos before it learned of the new policy.
+    wait_for("the policy of all photos", || household.healed());
     household.empty_cache();
     let head = household.status().unwrap().0.volumes[0].head;
     wait_for("the head at home", || {

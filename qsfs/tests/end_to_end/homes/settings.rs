@@ -66,6 +66,8 @@ fn a_renamed_volume_is_followed_and_never_created_again() {
         restart(machine);
         machine.wait_to_read("note", "one");
     }
+    // The disks are on the same machine as this laptop, so one read has not filled its cache.
+    laptop.run("cache warm @-mount/note").ok();
     ams.shut_down();
     restart(&mut laptop);
     laptop.wait_to_read("note", "one");

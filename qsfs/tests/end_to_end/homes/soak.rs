@@ -138,9 +138,12 @@ impl HomesSoak {
         accepted.unwrap_or_else(|| {
             panic!(
                 "the status has promised push {}, and push {before} was extracted before. But without {lost:?}, \
-                 the disks give push {:?}: {found:?}\n{printed}",
+                 the disks give push {:?}: {found:?}\nThey lack the present photos {:?}. The promised state is push \
+                 {:?}.\n{printed}",
                 self.promised,
                 self.history.accept(&found, 0),
+                &self.photos - &found.complete,
+                earlier(self.promised),
             )
         })
     }
