@@ -286,3 +286,24 @@ fn a_small_write_does_not_queue_behind_a_large_copy() {
     let large = world.throttle.write(world.now, 1 << 20);
     assert!(world.throttle.write(world.now, 100) < large / 20);
 }
+
+/// A fast disk takes a whole copy in while one datafile of it crosses the link.
+#[test]
+fn a_large_copy_prefers_home_until_its_last_datafile_is_pushed() {
+    let mut throttle = WriteThrottle::default();
+    let queued = |sealed_bytes| PushSample {
+        unpushed_bytes: sealed_bytes,
+        sealed_bytes,
+        ..PushSample::default()
+    };
+    throttle.max_at_risk = MaxAtRisk::Off;
+    throttle.write(Duration::ZERO, 48 << 20);
+    let later = Duration::from_secs(40);
+    throttle.observe(later, queued(40 << 20));
+    assert!(throttle.prefers_home(later));
+
+    throttle.observe(later + TICK, queued(0));
+    throttle.write(later + TICK, 4 << 20);
+    throttle.observe(later + 2 * TICK, queued(4 << 20));
+    assert!(!throttle.prefers_home(later + 2 * TICK));
+}

@@ -49,6 +49,8 @@ pub(super) struct WriteThrottle {
     pushes_home: bool,
     /// Whether the queue of the push has been empty since that was decided.
     was_idle: bool,
+    /// Whether the queue holds a part of a large copy. The copy may have ended long before its turn comes.
+    queues_large_copy: bool,
     pub(super) max_at_risk: MaxAtRisk,
     /// Bytes of the backlog that fit locally; `None` if that is unknown.
     pub(super) room_bytes: Option<u64>,
@@ -68,6 +70,7 @@ impl WriteThrottle {
         self.observed = true;
         self.written_bytes = 0;
         self.was_idle |= sample.sealed_bytes == 0;
+        self.queues_large_copy &= sample.sealed_bytes > 0;
         let delays_end = !self.is_slowing() || self.gauge.rate().is_some() != was_measured;
         if delays_end {
             self.paid_until = now;
@@ -79,6 +82,7 @@ impl WriteThrottle {
     pub(super) fn write(&mut self, now: Duration, bytes: u64) -> Duration {
         self.written_bytes += bytes;
         self.recent.add(now, bytes);
+        self.queues_large_copy |= self.recent.had_large_copy(now);
         let delay = |(above_start, below_limit), rate| {
             time_for(
                 scale(bytes, above_start, below_limit).min(bytes * SLOWEST_PART),
@@ -148,6 +152,7 @@ impl WriteThrottle {
     /// Whether a push would gain from staying at home. Behind data that waits there, it would make no state safe.
     pub(super) fn prefers_home(&self, now: Duration) -> bool {
         self.recent.had_large_copy(now)
+            || self.queues_large_copy
             || self.position().is_some()
             || (self.pushes_home && !self.was_idle)
             || self.offsite.is_behind_by_choice()
