@@ -173,6 +173,20 @@ impl<'a> GapReplay<'a> {
         Ok(())
     }
 
+    /// Like [`Self::add`], but first replays and removes those of the `journals` that begin by this operation.
+    /// Returns `None` if the operation is of another history.
+    pub(super) fn add_between(
+        &mut self,
+        journals: &mut &[(MetaSpan, MetaDatafile)],
+        operation: &Operation,
+    ) -> Result<Option<bool>, DiskError> {
+        let due = journals.partition_point(|(span, _)| span.first <= Some(operation.sequence));
+        self.add_journals(&journals[..due])?;
+        *journals = &journals[due..];
+        let fits = !self.contradicts(operation);
+        fits.then(|| self.add(operation)).transpose()
+    }
+
     /// Returns `None` if no operation has followed a gap.
     pub(super) fn finish(self) -> Option<PassedGaps> {
         self.last.map(|_| self.gaps)
@@ -185,14 +199,14 @@ impl<'a> GapReplay<'a> {
     }
 
     /// Whether an operation is of another history, because the last one had the same number at another time.
-    pub(super) fn contradicts(&self, operation: &Operation) -> bool {
+    fn contradicts(&self, operation: &Operation) -> bool {
         self.last.is_some_and(|(sequence, time)| {
             sequence == operation.sequence && time != operation.time
         })
     }
 
     /// Returns false if the replay has ended, or is past this operation.
-    pub(super) fn add(&mut self, operation: &Operation) -> Result<bool, DiskError> {
+    fn add(&mut self, operation: &Operation) -> Result<bool, DiskError> {
         if self.has_ended
             || operation.sequence <= self.last.map_or(self.exact, |(sequence, _)| sequence)
         {

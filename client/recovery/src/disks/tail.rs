@@ -8,11 +8,13 @@ mod segment;
 use super::DiskError;
 use super::gaps::GapReplay;
 use super::versions::written_by;
+use crate::salvage::chain::MetaSpan;
 use bytes::Bytes;
 use qsfs_fs::namespace::{Ino, Namespace, Operation};
 use qsfs_fs::store_api::DataExtent;
 use qsfs_tail::entry::TailItem;
 use qsfs_tail::internal::StoredTailFile;
+use qsfs_volume::recover::replay::MetaDatafile;
 use qsfs_zstor::id::{DatafileId, Epoch, VolumeId};
 use qsfs_zstor::key::VolumeKey;
 use segment::read_segment;
@@ -249,24 +251,30 @@ pub(super) struct TailBeyondGap<'a> {
 }
 
 impl TailBeyondGap<'_> {
-    /// Adds the operations that the replay lacks, with their contents. Returns their number.
+    /// Replays the journals, and between them the operations that only the tail has, with their contents. Returns the
+    /// number of these operations.
     pub(super) fn run(
         mut self,
         replay: &mut GapReplay<'_>,
+        journals: &[(MetaSpan, MetaDatafile)],
         data: &mut TailData,
     ) -> Result<u64, DiskError> {
         self.files.sort_by_key(|file| (file.segment, file.first));
+        let epoch = self.files.first().map(|file| file.segment.epoch);
+        let of_former_writers = journals.partition_point(|(span, _)| Some(span.epoch) < epoch);
+        let (earlier, mut journals) = journals.split_at(of_former_writers);
+        replay.add_journals(earlier)?;
         let mut operations = 0;
         let mut add = |item: TailItem| -> Result<bool, DiskError> {
             if let Some((datafile, offset)) = item.place {
                 return data.add(datafile, offset, &item.bytes).map(|()| true);
             }
-            let decoded = Operation::decode(&item.bytes).ok();
-            let Some(operation) = decoded.filter(|operation| !replay.contradicts(operation)) else {
+            let Ok(operation) = Operation::decode(&item.bytes) else {
                 return Ok(false);
             };
-            operations += u64::from(replay.add(&operation)?);
-            Ok(true)
+            let is_added = replay.add_between(&mut journals, &operation)?;
+            operations += u64::from(is_added == Some(true));
+            Ok(is_added.is_some())
         };
         let mut visit = |item| match add(item) {
             Ok(true) => ControlFlow::Continue(()),
@@ -285,6 +293,7 @@ impl TailBeyondGap<'_> {
                 }
             }
         }
+        replay.add_journals(journals)?;
         if !is_whole {
             replay.lose_rest();
         }

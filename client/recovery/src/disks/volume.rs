@@ -400,9 +400,11 @@ impl ReplayedState {
         let mut written = std::mem::take(&mut self.data.written);
         let mut rewritten = |ino| written.extend([ino]);
         let mut replay = GapReplay::new(&self.namespace, scratch, &mut rewritten)?;
-        replay.add_journals(journals)?;
-        if let Some(tail) = tail {
-            self.tail.operations += tail.run(&mut replay, &mut self.data)?;
+        match tail {
+            Some(tail) => {
+                self.tail.operations += tail.run(&mut replay, journals, &mut self.data)?
+            }
+            None => replay.add_journals(journals)?,
         }
         self.gaps = replay.finish();
         self.data.written = written;

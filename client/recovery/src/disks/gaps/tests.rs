@@ -3,7 +3,10 @@
 #![expect(clippy::unwrap_used, reason = "tests")]
 
 use super::*;
+use qsfs_disk::datafile::Datafile;
 use qsfs_fs::store_api::DataExtent;
+use qsfs_volume::store::append::meta_header;
+use qsfs_zstor::id::Epoch;
 use std::collections::BTreeSet;
 
 fn create(parent: u64, name: &str, ino: u64) -> Action {
@@ -152,4 +155,38 @@ fn the_restore_of_a_snapshot_ends_the_replay() {
         files_after(&[&[create(1, "new", 5), Action::ContinueRestore, unlink("new")]]),
         ["new 0 Some(Older)", "old 10 Some(Older)"]
     );
+}
+
+/// All journals were replayed before the tail. So one that had survived hid the files that the tail had before it.
+#[test]
+fn the_tail_fills_the_gaps_between_journals() {
+    let dir = tempfile::tempdir().unwrap();
+    let media: Arc<dyn Media> = Arc::new(DiskMedia);
+    let time = Time::now();
+    let creation = |at: u64| Operation::new(at, time, create(1, &at.to_string(), at));
+    let journals = [20, 40].map(|at| {
+        let (id, path) = (DatafileId(at), dir.path().join(at.to_string()));
+        let mut file = Datafile::create(&media, &path, meta_header(id)).unwrap();
+        file.append(KIND_RECORD, &[&creation(at).encode()]).unwrap();
+        file.sync().unwrap();
+        let span = MetaSpan {
+            id,
+            epoch: Epoch(1),
+            first: Some(at),
+            last: at,
+        };
+        (span, MetaDatafile { id, path })
+    });
+    let namespace = Namespace::open(&dir.path().join("names")).unwrap();
+    let mut ignore = |_| {};
+    let mut replay = GapReplay::new(&namespace, dir.path(), &mut ignore).unwrap();
+    let mut left = &journals[..];
+    let added = [10, 20, 30].map(|at| replay.add_between(&mut left, &creation(at)).unwrap());
+    assert_eq!(added, [true, false, true].map(Some));
+    let foreign = Operation::new(40, Time::default(), unlink("10"));
+    assert_eq!(replay.add_between(&mut left, &foreign).unwrap(), None);
+    for name in ["10", "20", "30", "40"] {
+        let found = namespace.lookup(Ino::ROOT, name.as_bytes()).unwrap();
+        assert!(found.is_some(), "{name}");
+    }
 }
