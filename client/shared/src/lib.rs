@@ -22,6 +22,7 @@ mod error;
 mod host;
 #[doc(hidden)]
 pub mod internal;
+mod late_work;
 mod leader;
 mod locks;
 mod mount;

@@ -89,13 +89,16 @@ pub(super) fn export(
         // A directory gets its name only when it is complete, so the same command continues.
         if !copy.exists() {
             // The files get their rights last, so the directory above them is private.
+            let private = fs::Permissions::from_mode(0o700);
             let unfinished = tempfile::Builder::new()
-                .permissions(fs::Permissions::from_mode(0o700))
+                .permissions(private.clone())
                 .tempdir_in(target)
                 .with_context(copying)?;
-            copy_tree(&tree, &unfinished.path().join("tree"), &mut HashMap::new())
-                .with_context(copying)?;
-            fs::rename(unfinished.path().join("tree"), &copy).with_context(copying)?;
+            let top = unfinished.path().join("tree");
+            copy_tree(&tree, &top, &mut HashMap::new()).with_context(copying)?;
+            // Up to version 0.9.0, only the state directory kept others out of a tree. The target may keep no modes.
+            drop(fs::set_permissions(&top, private));
+            fs::rename(top, &copy).with_context(copying)?;
             File::open(target)
                 .and_then(|target| target.sync_all())
                 .with_context(copying)?;
@@ -121,8 +124,11 @@ pub(super) fn export(
 /// `linked` has the first copy of each file with several names, by its inode number.
 fn copy_tree(from: &Path, to: &Path, linked: &mut HashMap<u64, PathBuf>) -> io::Result<()> {
     let found = fs::symlink_metadata(from)?;
+    let attributes = LocalAttributes::like(&found, local_xattrs(from)?);
     if found.is_symlink() {
-        return symlink(fs::read_link(from)?, to);
+        symlink(fs::read_link(from)?, to)?;
+        LocalFile::At(to).restore(&attributes);
+        return Ok(());
     }
     let copy = if found.is_dir() {
         fs::create_dir(to)?;
@@ -147,7 +153,7 @@ fn copy_tree(from: &Path, to: &Path, linked: &mut HashMap<u64, PathBuf>) -> io::
         copy
     };
     // The target may be a filesystem that keeps neither owners nor modes.
-    LocalFile::At(to).restore(&LocalAttributes::like(&found, local_xattrs(from)?));
+    LocalFile::At(to).restore(&attributes);
     copy.sync_all()
 }
 
@@ -166,13 +172,14 @@ mod tests {
         shell(
             base,
             "mkdir -p from/below; echo text > from/file; ln from/file from/below/link; chmod 600 from/file; \
-             setfacl -m u:4242:rw from/file; setfattr -n user.tag -v red from/file",
+             setfacl -m u:4242:rw from/file; setfattr -n user.tag -v red from/file; \
+             ln -s file from/symlink; touch -h -d 2001-01-01 from/symlink",
         );
         copy_tree(&base.join("from"), &base.join("to"), &mut HashMap::new()).unwrap();
         let describe = |tree| {
             shell(
                 &base.join(tree),
-                "stat -c '%h %a' below/link; getfacl -n file; getfattr -d file",
+                "stat -c '%h %a' below/link; getfacl -n file; getfattr -d file; stat -c %Y symlink",
             )
         };
         assert_eq!(describe("to"), describe("from"));

@@ -4,6 +4,7 @@ use super::calls::split;
 use super::{Leader, MemberLink};
 use crate::blocking;
 use crate::change::{Change, NewFile};
+use crate::late_work::date_of;
 use crate::protocol::{Answer, ExpiredOwner, QueuedOperations, ToMount, WriteData};
 use crate::seeded_bugs::SeededBug;
 use qsfs_fs::filesystem::FsError;
@@ -19,19 +20,6 @@ const QUEUE_WAIT_MAX: Duration = Duration::from_secs(10);
 const RECALL_WAIT_MAX: Duration = Duration::from_secs(1);
 /// The most inode numbers that a new directory gets because its owner has been busy.
 const MORE_INODES_MAX: u32 = 4096;
-/// A queued operation is dated back by at most this, so that no lifecycle rule takes a late file for an old one.
-const LATE_SECONDS_MAX: i64 = 24 * 3_600;
-
-/// Returns the time that the volume gives to an operation which its owner has queued at `queued`.
-fn date_of(queued: Time, now: Time) -> Time {
-    match queued.seconds < now.seconds - LATE_SECONDS_MAX {
-        true => Time {
-            seconds: now.seconds - LATE_SECONDS_MAX,
-            ..now
-        },
-        false => queued,
-    }
-}
 
 /// Returns the inode whose contents or attributes an action changes.
 const fn changed_file(action: &Action) -> Option<Ino> {
@@ -220,29 +208,6 @@ impl Leader {
             if timeout_at(deadline, changed).await.is_err() {
                 return self.owned(first.root);
             }
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// A queue that was sent 40 days late expired at once under a lifecycle rule of 30 days.
-    #[test]
-    fn late_work_is_dated_back_by_at_most_a_day() {
-        let hours = |hours: i64| Time {
-            seconds: hours * 3_600,
-            nanos: 0,
-        };
-        for (queued, dated) in [
-            (1_001, 1_001),
-            (999, 999),
-            (976, 976),
-            (975, 976),
-            (40, 976),
-        ] {
-            assert_eq!(date_of(hours(queued), hours(1_000)), hours(dated));
         }
     }
 }

@@ -120,6 +120,7 @@ fn nothing_behind_stranded_work_takes_effect_or_is_confirmed() {
     );
     cluster.run("cache export ~/client-2 --to ~/rescued").ok();
     shell(cluster.base(), "diff -r rescued/*/new/old client-1/old");
+    shell(cluster.base(), "[ $(stat -c %a rescued/*) = 700 ]");
     cluster.run("sync ~/client-2").ok();
     shell(&laptop.dir, "sync new; rm -r old");
     wait_for("the finding to end", || {

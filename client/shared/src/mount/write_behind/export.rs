@@ -10,6 +10,7 @@ mod tests;
 
 use super::frames::Finding;
 use super::queue::{Queue, remove_dir};
+use crate::late_work::is_queued_until;
 use names::TreeNames;
 use qsfs_fs::filesystem::is_acl;
 use qsfs_fs::internal::{LocalAttributes, LocalFile, is_listed};
@@ -19,7 +20,7 @@ use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::io::{self, Read, Seek, SeekFrom};
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::{FileExt, symlink};
+use std::os::unix::fs::{DirBuilderExt, FileExt, symlink};
 use std::path::{Path, PathBuf};
 
 /// Ends the name of an exported file that lacks some of its bytes.
@@ -145,7 +146,11 @@ impl TreeExport {
         dir: PathBuf,
     ) -> io::Result<Self> {
         remove_dir(&dir)?;
-        fs::create_dir_all(dir.join(CONTENTS_DIR))?;
+        // The directories above the tree may keep others out, and they are not exported.
+        fs::DirBuilder::new()
+            .recursive(true)
+            .mode(0o700)
+            .create(dir.join(CONTENTS_DIR))?;
         let (mut names, mut inodes) = (TreeNames::default(), BTreeMap::<Ino, Inode>::new());
         let first_unsent = (history.operations).partition_point(|(position, _)| *position <= sent);
         for (index, (position, operation)) in history.operations.iter().enumerate() {
@@ -257,7 +262,7 @@ impl TreeExport {
     pub(super) fn is_unchanged(&self, file: &Attributes) -> bool {
         let mut operations = self.history.operations.iter();
         let first = operations.find(|(position, _)| *position > self.sent);
-        first.is_some_and(|(_, operation)| file.mtime <= operation.time)
+        first.is_some_and(|(_, operation)| is_queued_until(file.mtime, operation.time))
     }
 
     fn contents_path(&self, ino: Ino) -> PathBuf {

@@ -124,6 +124,9 @@ fn a_changed_file_has_all_its_bytes_and_its_mode_and_time() {
         let found = fs::metadata(tree.scratch.path().join("out").join(path)).unwrap();
         assert_eq!((found.mode() & 0o7777, found.mtime()), (mode, TIME.seconds));
     }
+    // A private directory above the tree had kept others out, and its export was open to them.
+    let top = fs::metadata(tree.scratch.path().join("out")).unwrap();
+    assert_eq!(top.mode() & 0o777, 0o700);
 }
 
 /// The ACL was dropped, so its mask in the mode opened the file to its whole group.
