@@ -34,7 +34,7 @@ pub(crate) struct RememberedRules {
     by_subject: Mutex<HashMap<String, RememberedRule>>,
     /// Requests ask one at a time and share the answers, so that anonymous clients cannot flood metad.
     asking: tokio::sync::Mutex<()>,
-    /// Held while an object is hidden, so that the times of hidings are noted in their order.
+    /// Held while the time of a hiding is noted, so that these times are noted in their order.
     pub(crate) hiding: tokio::sync::Mutex<()>,
 }
 

@@ -57,14 +57,18 @@ impl ObjectStore {
             true => Some(self.new_mark(place).await?),
             false => None,
         };
-        self.put(
-            place,
-            contents,
-            metadata,
-            (&settings.tags, mark),
-            conditions,
-        )
-        .await
+        // A copy onto itself is a common way to change the ACL.
+        let hides = !settings.is_public
+            && match self.find(place).await? {
+                Some(former) => self.has_mark(&former).await?,
+                None => false,
+            };
+        let labels = (&settings.tags, mark);
+        let put = self.put(place, contents, metadata, labels, conditions);
+        match hides {
+            true => self.as_hiding(&place.root, put).await,
+            false => put.await,
+        }
     }
 
     /// Returns the mark that makes an object public at this place.
@@ -75,24 +79,34 @@ impl ObjectStore {
 
     /// Takes the ACL `public-read` from an object.
     pub(crate) async fn hide(&self, bucket: &Attributes, object: &StoredObject) -> S3Result {
-        if self
-            .xattr::<String>(object.file.ino, PUBLIC_OBJECT_XATTR)
-            .await?
-            .is_none()
-        {
+        if !self.has_mark(object).await? {
             return Ok(());
         }
-        // The mark goes last, so that a request that has failed can be repeated. Each state that has the mark also has
-        // an earlier time than the second one that is noted here.
+        let remove = self.remove_xattr(&object.file, PUBLIC_OBJECT_XATTR);
+        self.as_hiding(bucket, remove).await
+    }
+
+    async fn has_mark(&self, object: &StoredObject) -> S3Result<bool> {
+        let mark = self.xattr::<String>(object.file.ino, PUBLIC_OBJECT_XATTR);
+        Ok(mark.await?.is_some())
+    }
+
+    /// Makes a change that removes a mark. The first note comes before it, so that a request that has failed can be
+    /// repeated. Each state that has the mark also has an earlier time than the second note.
+    async fn as_hiding(
+        &self,
+        bucket: &Attributes,
+        change: impl Future<Output = S3Result>,
+    ) -> S3Result {
         self.void_restored_marks(bucket).await?;
-        let _one_at_a_time = self.rules.hiding.lock().await;
         self.note_hiding(bucket).await?;
-        self.remove_xattr(&object.file, PUBLIC_OBJECT_XATTR).await?;
+        change.await?;
         self.note_hiding(bucket).await
     }
 
     /// The attribute is raised before the rule, so that the other objects stay public meanwhile.
     async fn note_hiding(&self, bucket: &Attributes) -> S3Result {
+        let _one_at_a_time = self.rules.hiding.lock().await;
         for _ in 0..ATTEMPTS_MAX {
             let time_ms = now_ms().max(self.hidden_ms(bucket).await? + 1);
             self.set_xattr(bucket, HIDDEN_XATTR, &time_ms).await?;

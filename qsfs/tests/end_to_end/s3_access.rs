@@ -120,6 +120,8 @@ fn readers_learn_no_secret_and_no_ended_access_comes_back() {
     for object in ["by-object/object", "by-object/other"] {
         owner.request("PUT", object, &public_read, b"text").ok();
     }
+    owner.request("PUT", "by-put", &[], &[]).ok();
+    owner.request("PUT", "by-put/a", &public_read, b"text").ok();
     let is_public = |gateway: &GatewayProcess, object: &str| {
         let url = format!("{}/{object}", gateway.url);
         tool(cluster.base(), "curl", &["-s", "--noproxy", "*", &url]).stdout == "text"
@@ -157,6 +159,7 @@ fn readers_learn_no_secret_and_no_ended_access_comes_back() {
         )
         .ok();
     assert!(!is_public(&gateway, "by-object/object") && is_public(&gateway, "by-object/other"));
+    owner.put("by-put/a", b"text").ok();
     let ended = [[true, false, false]; 2];
     assert_eq!(accesses(&gateway), ended);
     cluster.run("umount ~/mnt").ok();
@@ -171,7 +174,9 @@ fn readers_learn_no_secret_and_no_ended_access_comes_back() {
         wait_for_success(command, || cluster.run(command));
         gateway = GatewayProcess::start(&cluster, "gateway", &[]);
         assert_eq!(accesses(&gateway), ended, "{command}");
-        assert!(!is_public(&gateway, "by-object/object"), "{command}");
+        for object in ["by-object/object", "by-put/a"] {
+            assert!(!is_public(&gateway, object), "{command}: {object}");
+        }
         gateway
             .client(&kept)
             .request("PUT", "by-object/other?acl", &public_read, &[])
