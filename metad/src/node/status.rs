@@ -476,7 +476,7 @@ fn assemble(
                 let safe = safe_state::describe(safe, volume);
                 inputs.status.survives = format!("{safe} {}", inputs.status.survives);
             }
-            if let Some(exposed) = tails::describe_exposed(state, view, volume, &inputs.status) {
+            if let Some(exposed) = tails::judge_exposure(state, view, volume, &mut inputs.status) {
                 inputs.status.survives = format!("{} {exposed}", inputs.status.survives);
             }
             disks_needed.extend(capacity.describe(volume, &mut inputs.status));

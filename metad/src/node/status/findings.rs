@@ -278,7 +278,7 @@ fn check_datafiles(volume: &VolumeInputs, damaged: u64, found: &mut Vec<Finding>
         } else {
             (
                 StatusVerdict::Warning,
-                "the data is available, but survives fewer failures than it should",
+                "the data survives fewer failures than it should",
             )
         };
         let (datafiles, policy) = (some_datafiles(status.below_policy), &status.policy);

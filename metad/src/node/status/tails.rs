@@ -2,7 +2,7 @@
 
 use super::findings::StatusInputs;
 use super::{LeaderView, StateView};
-use qsfs_proto::api::{FollowerReport, Intent, ProcessReport, Volume};
+use qsfs_proto::api::{FollowerReport, Intent, ProcessReport, TailSegment, Volume};
 use qsfs_proto::internal::{KEY_WAS_ROTATED, VolumeSegment};
 use qsfs_proto::status::{Finding, FindingKind, StatusVerdict, VolumeStatus, holds_tails};
 use qsfs_proto::units;
@@ -88,20 +88,13 @@ pub(super) fn find(volume: &VolumeStatus, found: &mut Vec<Finding>) {
     }
 }
 
-/// Returns a sentence if the unpushed changes of a volume would not survive the loss of a location, unlike its policy.
-pub(super) fn describe_exposed(
-    state: &StateView,
-    view: &LeaderView,
-    volume: &Volume,
-    status: &VolumeStatus,
-) -> Option<String> {
-    let segment = state.segments.get(&volume.id)?.last()?;
+/// The members from which a segment can be read. The writer learns of a dead member only some seconds after metad.
+fn readable_members(view: &LeaderView, volume: &Volume, segment: &TailSegment) -> Vec<BackendId> {
     let wanted = VolumeSegment {
         volume: volume.id,
         id: segment.id,
     };
     let mut members = segment.members.clone();
-    // The writer learns of a dead member only some seconds after metad.
     members.retain(|member| {
         view.facts.get(member).is_none_or(|facts| {
             facts.problem.is_empty()
@@ -111,17 +104,49 @@ pub(super) fn describe_exposed(
                     .is_none_or(|absent| absent.readable.contains(&wanted))
         })
     });
+    members
+}
+
+/// Whether a segment cannot be read, which makes the later ones useless. A later segment with more members is the
+/// exception, because the writer sends everything to it again.
+fn has_gap(segments: &[TailSegment], is_readable: impl Fn(&TailSegment) -> bool) -> bool {
+    let mut members_max = 0;
+    segments.iter().rev().any(|segment| {
+        members_max = members_max.max(segment.members.len());
+        segment.members.len() == members_max && !is_readable(segment)
+    })
+}
+
+/// Corrects the report of a writer whose tail cannot be read, because it counts all that it has ever sent as safe.
+/// Returns a sentence if the unpushed changes would not survive the loss of the writer, or that of a location although
+/// the policy does.
+pub(super) fn judge_exposure(
+    state: &StateView,
+    view: &LeaderView,
+    volume: &Volume,
+    status: &mut VolumeStatus,
+) -> Option<String> {
+    let segments = state.segments.get(&volume.id)?;
+    let is_pushed = status.tail.is_some() && status.at_risk_bytes == 0;
+    if is_pushed {
+        return None;
+    }
+    let is_readable = |segment: &TailSegment| !readable_members(view, volume, segment).is_empty();
+    if let Some(tail) = &mut status.tail
+        && has_gap(segments, is_readable)
+    {
+        tail.window_ms = tail.window_ms.max(status.at_risk_age_s * 1_000).max(1);
+        tail.problem = "no disk that holds the tail answers".to_owned();
+        return Some("Changes that are not pushed yet exist only on the writer.".to_owned());
+    }
+    let members = readable_members(view, volume, segments.last()?);
     let backends = state
         .backends
         .iter()
         .filter(|(backend, _)| members.contains(&backend.id));
     let mut locations = backends.map(|(backend, _)| &backend.location);
-    let is_pushed = status.tail.is_some() && status.at_risk_bytes == 0;
-    let Some(first) = locations.next() else {
-        return (status.tail.is_some() && !is_pushed)
-            .then(|| "Changes that are not pushed yet exist only on the writer.".to_owned());
-    };
-    (volume.policy.survive_locations > 0 && !is_pushed && locations.all(|other| other == first))
+    let first = locations.next()?;
+    (volume.policy.survive_locations > 0 && locations.all(|other| other == first))
         .then(|| format!("Changes that are not pushed yet can be read only at {first}."))
 }
 
@@ -157,6 +182,29 @@ pub(super) fn find_blocked_drains(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_unreadable_segment_is_a_gap_unless_a_larger_one_repeats_it() {
+        let segment = |members: &&[u64]| TailSegment {
+            id: Default::default(),
+            members: members.iter().copied().map(BackendId).collect(),
+            required: false,
+            acknowledged: None,
+            last_sequence: None,
+        };
+        let is_readable = |segment: &TailSegment| segment.members.iter().any(|id| id.0 != 1);
+        let cases: [(&[&[u64]], bool); 5] = [
+            (&[], false),
+            (&[&[1]], true),
+            (&[&[1, 2]], false),
+            (&[&[1], &[2]], true),
+            (&[&[1], &[2, 3]], false),
+        ];
+        for (members, expected) in cases {
+            let segments: Vec<_> = members.iter().map(segment).collect();
+            assert_eq!(has_gap(&segments, is_readable), expected, "{members:?}");
+        }
+    }
 
     /// After a rotation, the status stayed `ok` for 30 seconds although the followers had stopped.
     #[test]

@@ -99,7 +99,9 @@ fn the_status_does_not_count_on_a_tail_whose_disk_is_dead() {
     };
     cluster.on_mount(&["umount"], &[]).ok();
     cluster.kill(&[AGENT]);
-    let disk = LoopDisk::under(&cluster.data().join(AGENT).join("data/backend-1"));
+    // A disk takes a tail only if it has 1 GiB of free space.
+    let dir = cluster.data().join(AGENT).join("data/backend-1");
+    let disk = LoopDisk::with_options(&dir, "2G", "");
     cluster.start_again(&[AGENT]);
     wait_for_backend(&cluster, "up");
     let writer = ClientMachine::mount(&cluster, 1, &["--fsync", "remote"]);
@@ -115,4 +117,23 @@ fn the_status_does_not_count_on_a_tail_whose_disk_is_dead() {
         holds(survives.contains("can be read only at loc2"), survives)
     });
     writer.signal(Signal::SIGCONT);
+}
+
+/// The writer counts all that it has sent as safe, so the status showed nothing at risk for as long as no push worked.
+#[test]
+fn changes_are_at_risk_while_no_disk_of_their_tail_answers() {
+    let Some(cluster) = start_with("--locations 2 --backends 1 --policy 1+1") else {
+        return;
+    };
+    cluster.on_mount(&["umount"], &[]).ok();
+    let writer = ClientMachine::mount(&cluster, 1, &["--fsync", "remote"]);
+    write_durably(&writer.dir, "unpushed").unwrap();
+    cluster.kill(&[AGENT, "agent-loc2-1"]);
+    wait_for("the status to show the risk", || {
+        let volume = cluster.volume()?;
+        let is_shown = volume.tail.as_ref().is_some_and(|tail| {
+            tail.window_ms > 0 && tail.problem == "no disk that holds the tail answers"
+        });
+        holds(is_shown, format!("{volume:?}"))
+    });
 }
