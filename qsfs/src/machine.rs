@@ -9,6 +9,7 @@ pub(crate) use qsfs_machine::internal::{Machine, StoppedMetad};
 pub(crate) use recover::{RecoverMirrorArguments, run as recover_mirror};
 
 use crate::cli::{Cli, QsfsCommand};
+use crate::mount::OptionConflict;
 use crate::output;
 use crate::s3::S3Command;
 use crate::shutdown_signals::ShutdownSignals;
@@ -62,7 +63,12 @@ impl Frontend for Terminal {
         let line = command.into_iter().chain(words.iter().map(String::as_str));
         match Cli::try_parse_from(line).map(|cli| cli.command) {
             Ok(QsfsCommand::Mount(arguments)) => {
-                Some(crate::mount::check(*arguments).err()?.to_string())
+                Some(match crate::mount::check(*arguments).err()? {
+                    OptionConflict::NotShared(option) => {
+                        format!("{option} is an option of shared mounts; add --mount-as shared")
+                    }
+                    conflict => conflict.to_string(),
+                })
             }
             Ok(QsfsCommand::S3(S3Command::Serve(arguments))) => {
                 Some(arguments.gateway_options().err()?.to_string())

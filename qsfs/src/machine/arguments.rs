@@ -74,7 +74,7 @@ pub(crate) struct MachineArguments {
     /// How to mount it [default: home on a machine with a metadata node, otherwise reader]
     #[arg(long, value_name = "MODE", ignore_case = true, help_heading = "Mount")]
     mount_as: Option<MountMode>,
-    /// Give the mount an option of `qsfs mount` or of its -o, such as fsync=remote or allow_offline. Repeat this for
+    /// Give the mount an option of `qsfs mount` or of its -o, such as cache-limit=200GiB or noatime. Repeat this for
     /// each option; earlier options stay
     #[arg(long, value_name = "NAME[=VALUE]", value_parser = ServiceOption::parse_for_mount::<MountArguments>)]
     #[arg(help_heading = "Mount")]

@@ -10,7 +10,12 @@ use qsfs_proto::ErrorKind;
 use std::path::{Path, absolute};
 use std::process::{Command, Stdio};
 
-const SHARED_CREDENTIALS: &str = "AWS_SHARED_CREDENTIALS_FILE";
+/// The environment variables that name a file or a list of directories.
+const PATH_VARIABLES: [&str; 3] = [
+    "AWS_SHARED_CREDENTIALS_FILE",
+    "SSL_CERT_FILE",
+    "SSL_CERT_DIR",
+];
 
 /// Returns the command of the process that serves the mount. All its paths are absolute, because it has another working
 /// directory.
@@ -48,8 +53,16 @@ pub(super) fn command(
             MirrorAddress::Bucket { .. } => command.arg("--from").arg(from),
         };
     }
-    if let Some(file) = std::env::var_os(SHARED_CREDENTIALS).filter(|file| !file.is_empty()) {
-        command.env(SHARED_CREDENTIALS, absolute(file)?);
+    for name in PATH_VARIABLES {
+        let Some(value) = std::env::var_os(name).filter(|value| !value.is_empty()) else {
+            continue;
+        };
+        if name.ends_with("_DIR") {
+            let dirs = std::env::split_paths(&value).filter_map(|dir| absolute(dir).ok());
+            command.env(name, std::env::join_paths(dirs)?);
+        } else {
+            command.env(name, absolute(value)?);
+        }
     }
     for (flag, is_set) in [
         ("--trust-former-keys", arguments.trust_former_keys),

@@ -201,7 +201,7 @@ findings! {
         name: "FOLLOWER_BEHIND",
         section: Data,
         meaning: "A read-only mount or a standby is more than 30 seconds behind, or lacks the newest key.",
-        advice: "Check its connection to the agents, or mount it again.",
+        advice: "Check its connection to the agents, or mount it again, after a key rotation with the new kit.",
     }
     StandbyNotReady {
         name: "STANDBY_NOT_READY",
