@@ -2,7 +2,7 @@
 
 use super::findings::StatusInputs;
 use super::{LeaderView, StateView};
-use qsfs_proto::api::{FollowerReport, Intent, ProcessReport, TailSegment, Volume};
+use qsfs_proto::api::{FollowerReport, Intent, ProcessReport, TailSegment, Verdict, Volume};
 use qsfs_proto::internal::{KEY_WAS_ROTATED, VolumeSegment};
 use qsfs_proto::status::{Finding, FindingKind, StatusVerdict, VolumeStatus, holds_tails};
 use qsfs_proto::units;
@@ -89,12 +89,22 @@ pub(super) fn find(volume: &VolumeStatus, found: &mut Vec<Finding>) {
 }
 
 /// The members from which a segment can be read. The writer learns of a dead member only some seconds after metad.
-fn readable_members(view: &LeaderView, volume: &Volume, segment: &TailSegment) -> Vec<BackendId> {
+fn readable_members(
+    state: &StateView,
+    view: &LeaderView,
+    volume: &Volume,
+    segment: &TailSegment,
+) -> Vec<BackendId> {
     let wanted = VolumeSegment {
         volume: volume.id,
         id: segment.id,
     };
     let mut members = segment.members.clone();
+    for (backend, _) in &state.backends {
+        if matches!(backend.verdict, Verdict::Down | Verdict::Lost) {
+            members.retain(|member| *member != backend.id);
+        }
+    }
     members.retain(|member| {
         view.facts.get(member).is_none_or(|facts| {
             facts.problem.is_empty()
@@ -131,7 +141,8 @@ pub(super) fn judge_exposure(
     if is_pushed {
         return None;
     }
-    let is_readable = |segment: &TailSegment| !readable_members(view, volume, segment).is_empty();
+    let is_readable =
+        |segment: &TailSegment| !readable_members(state, view, volume, segment).is_empty();
     if let Some(tail) = &mut status.tail
         && has_gap(segments, is_readable)
     {
@@ -139,7 +150,7 @@ pub(super) fn judge_exposure(
         tail.problem = "no disk that holds the tail answers".to_owned();
         return Some("Changes that are not pushed yet exist only on the writer.".to_owned());
     }
-    let members = readable_members(view, volume, segments.last()?);
+    let members = readable_members(state, view, volume, segments.last()?);
     let backends = state
         .backends
         .iter()
