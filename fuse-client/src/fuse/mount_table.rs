@@ -95,6 +95,38 @@ pub struct MountedOverlay {
     pub layers: Vec<PathBuf>,
 }
 
+impl MountedOverlay {
+    /// Returns the overlay of a process of `fuse-overlayfs`, given its directory in `/proc`. The mount table does not
+    /// name such layers, but the process keeps them open.
+    fn served_by(process: &Path) -> Option<Self> {
+        if std::fs::read(process.join("comm")).ok()? != b"fuse-overlayfs\n" {
+            return None;
+        }
+        let arguments = std::fs::read(process.join("cmdline")).ok()?;
+        let is_named = |mount: &MountTableEntry| {
+            let mut arguments = arguments.split(|&byte| byte == 0);
+            arguments.any(|text| !text.is_empty() && mount.path.ends_with(OsStr::from_bytes(text)))
+        };
+        let mount = parse(&std::fs::read(process.join("mountinfo")).ok()?)
+            .into_iter()
+            .filter(|mount| mount.kind == "fuse.fuse-overlayfs")
+            .max_by_key(is_named)?;
+        let layers = std::fs::read_dir(process.join("fd"))
+            .ok()?
+            .flatten()
+            .map(|handle| handle.path())
+            .filter(|handle| handle.is_dir())
+            .flat_map(|handle| handle.read_link());
+        Some(Self {
+            process_root: process.join("root"),
+            path: process
+                .join("root")
+                .join(mount.path.strip_prefix("/").ok()?),
+            layers: layers.collect(),
+        })
+    }
+}
+
 /// The mounts of all processes that can be seen, which include those of containers.
 #[derive(Debug, Default)]
 pub struct MountTables {
@@ -128,6 +160,7 @@ impl MountTables {
                 views.extend(view);
                 tables.add(&table, &process.join("root"), &mut overlay_devices);
             }
+            tables.overlays.extend(MountedOverlay::served_by(&process));
         }
         Ok(tables)
     }

@@ -100,6 +100,22 @@ fn layers_stay_however_their_overlay_names_them() {
     }
 }
 
+/// Rootless containers use this program, whose layers are not in the mount table.
+#[test]
+fn layers_of_fuse_overlayfs_stay() {
+    let Some(cluster) = cluster_with(&["fuse-overlayfs"]) else {
+        return;
+    };
+    let sh = |script: &str| words(&cluster, script);
+    sh("mkdir -p merged old/{image/etc,diff,work}; echo low | tee old/{idle,image/etc/low}; cd old
+        fuse-overlayfs -o lowerdir=image,upperdir=diff,workdir=work ../merged; echo up > ../merged/etc/up");
+    let moved = cluster.run("move ~/old ~/mnt");
+    moved
+        .code_is(1)
+        .fails_naming(&["it belongs to a mounted overlay"]);
+    assert_eq!(sh("ls old; cat merged/etc/*"), "diff image work low up");
+}
+
 /// Mounts were listed when the command began, but a move takes days. What a container saved later was lost.
 #[test]
 fn what_is_mounted_or_opened_during_a_move_stays() {
