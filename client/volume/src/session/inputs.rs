@@ -76,7 +76,7 @@ impl MountInputs {
         let rollback_epoch = rollback_epoch?;
         let setbacks = (began_anew, rollback_epoch);
         let last_setback = rollback_epoch.max(Epoch(began_anew));
-        parts.key = parts.key.after_setback(last_setback);
+        parts.key = super::keys::after_setback(&parts.key, last_setback);
         let is_abandoned = note_rollback(parts, lease, &mut view, rollback_epoch)?;
         let generation = IdGeneration::new(&volume, began_anew);
         block_in_place(|| generation.save(parts.media.as_ref(), &parts.dir));

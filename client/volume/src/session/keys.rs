@@ -46,6 +46,18 @@ fn wrong_key(volume: &Volume, reason: impl ToString) -> MountError {
     }
 }
 
+/// As [`VolumeKey::after_setback`], but it warns if retired keys open data again.
+pub(super) fn after_setback(key: &VolumeKey, begun: Epoch) -> VolumeKey {
+    let usable = key.after_setback(begun);
+    if usable.retired() != key.retired() {
+        tracing::warn!(
+            "the volume has gone back to an earlier state, so this mount accepts data with retired keys again; run \
+             `qsfs key reencrypt` to retire them"
+        );
+    }
+    usable
+}
+
 /// Tells metad the id of the key in the state directory, if that key is a later rotation than the one that metad knows.
 pub(super) async fn announce(
     cluster: &dyn Cluster,
@@ -175,7 +187,7 @@ impl Session {
 
     /// Makes the session read and write with this key.
     pub(super) fn set_key(&self, key: &VolumeKey) {
-        let key = key.after_setback(self.rollbacks.last_break());
+        let key = after_setback(key, self.rollbacks.last_break());
         self.fetcher.set_key(key.clone());
         *self.context.key.lock() = key;
     }

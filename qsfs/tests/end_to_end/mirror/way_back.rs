@@ -322,6 +322,7 @@ fn a_former_writer_keeps_its_later_work_aside() {
     wait_for_success("the recovery", || cluster.run(recover));
     let state = "--kit ~/new.kit --state-dir ~/dev/mount/data";
     cluster.run(&format!("mount dev ~/mnt {state}")).ok();
+    run("grep -rq --include '*log' 'accepts data with retired keys again' .");
     run("echo third > mnt/third");
     cluster.sync();
     assert_eq!(run("ls mnt; cat mnt/report"), "report\nthird\nfirst\n");
