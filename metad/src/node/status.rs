@@ -56,7 +56,7 @@ use layout::Layout;
 use margin::FailureDomains;
 use qsfs_proto::api::Drills;
 use qsfs_proto::api::{Absence, RepairControls, Role};
-use qsfs_proto::api::{Backend, BackendFacts, Member, Volume};
+use qsfs_proto::api::{Backend, BackendFacts, Intent, Member, Verdict, Volume};
 use qsfs_proto::api::{ClientReport, FollowerReport, TailSegment};
 use qsfs_proto::clock;
 use qsfs_proto::identity::PeerIdentity;
@@ -445,6 +445,24 @@ fn quorum(consensus: &Consensus, members: &[Member]) -> QuorumStatus {
     }
 }
 
+/// A volume without datafiles has the budget of its policy, of which each disk that is down may have used a part.
+fn present_budget(volume: &VolumeStatus, state: &StateView) -> LossBudget {
+    let mut budget = volume.loss_budget;
+    for (backend, _) in &state.backends {
+        let is_down = matches!(backend.verdict, Verdict::Down | Verdict::Lost);
+        if volume.datafiles == 0 && backend.intent == Intent::Serve && is_down {
+            for left in [
+                &mut budget.locations,
+                &mut budget.nodes,
+                &mut budget.backends,
+            ] {
+                *left = left.saturating_sub(1);
+            }
+        }
+    }
+    budget
+}
+
 fn assemble(
     now_ms: u64,
     view: &LeaderView,
@@ -466,10 +484,11 @@ fn assemble(
                 inputs.push_blocked = reason;
             }
             state.add_to(volume.id, &mut inputs.status);
-            let (left, limited_by) = domains.apply(inputs.status.loss_budget);
+            let budget = present_budget(&inputs.status, state);
+            let (left, limited_by) = domains.apply(budget);
             inputs.status.may_still_fail = Some(left);
             inputs.status.limited_by = limited_by;
-            let files = domains.of_files(inputs.status.loss_budget);
+            let files = domains.of_files(budget);
             inputs.status.survives =
                 layout.survives(files, left, &inputs.status, state.has_main_home);
             if let Some(safe) = &inputs.status.safe_state {

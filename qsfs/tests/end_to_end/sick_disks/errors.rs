@@ -134,6 +134,8 @@ fn changes_are_at_risk_while_no_disk_of_their_tail_answers() {
         let is_shown = volume.tail.as_ref().is_some_and(|tail| {
             tail.window_ms > 0 && tail.problem == "no disk that holds the tail answers"
         });
-        holds(is_shown, format!("{volume:?}"))
+        // The volume has no datafile yet, whose shards would show the loss.
+        let may_fail = volume.may_still_fail != Some(Default::default());
+        holds(is_shown && !may_fail, format!("{volume:?}"))
     });
 }
