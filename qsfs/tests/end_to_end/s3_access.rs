@@ -145,18 +145,12 @@ fn readers_learn_no_secret_and_no_ended_access_comes_back() {
     for key in [&removed, &released] {
         gateway.key_command(&cluster, "rm", &[&key.id]).ok();
     }
-    owner
-        .request("PUT", "by-acl?acl", &[("x-amz-acl", "private")], &[])
-        .ok();
+    let private = [("x-amz-acl", "private")];
+    owner.request("PUT", "by-acl?acl", &private, &[]).ok();
     owner.delete("by-policy?policy").ok();
     assert!(is_public(&gateway, "by-object/object"));
     owner
-        .request(
-            "PUT",
-            "by-object/object?acl",
-            &[("x-amz-acl", "private")],
-            &[],
-        )
+        .request("PUT", "by-object/object?acl", &private, &[])
         .ok();
     assert!(!is_public(&gateway, "by-object/object") && is_public(&gateway, "by-object/other"));
     owner.put("by-put/a", b"text").ok();
@@ -190,9 +184,7 @@ fn readers_learn_no_secret_and_no_ended_access_comes_back() {
         assert_eq!(listed.lines().count(), 2, "{listed}");
     }
     let owner = gateway.client(&kept);
-    owner
-        .request("PUT", "by-acl?acl", &[("x-amz-acl", "public-read")], &[])
-        .ok();
+    owner.request("PUT", "by-acl?acl", &public_read, &[]).ok();
     owner.put("by-policy?policy", POLICY).ok();
     assert_eq!(accesses(&gateway)[1], [true; 3]);
 }
