@@ -100,6 +100,22 @@ make_system_disk() {
   cp target/debian/qsfs.deb "$work/$1/root/root/"
 }
 
+# make_disks MACHINE ROOT: each disk is a filesystem of its own, because backends that share one count as one disk.
+make_disks() {
+  for disk in a b; do
+    truncate -s 2G "$work/$1-$disk.image"
+    mkfs.ext4 -q "$work/$1-$disk.image"
+  done
+  mount_disks "$@"
+}
+
+mount_disks() {
+  for disk in a b; do
+    mkdir -p "$2/disks/$disk"
+    mount -o loop "$work/$1-$disk.image" "$2/disks/$disk"
+  done
+}
+
 # connect_to_switch MACHINE NUMBER: gives the machine the address 10.0.0.NUMBER.
 connect_to_switch() {
   ip netns add "$1"

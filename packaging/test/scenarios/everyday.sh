@@ -74,10 +74,10 @@ tc -n laptop qdisc del dev eth0 root
 echo "a disk of n1 dies and is replaced"
 dead=$(on m1 'qsfs backend list' | awk '$3 == "n1" && $9 > 0 { id = $1 } END { print id }')
 disks=([1]=/disks/a [2]=/disks/b)
-on n1 "rm -r ${disks[dead]}; mkdir -p ${disks[dead]}/lost+found"
+on n1 "find ${disks[dead]} -mindepth 1 ! -name lost+found -delete"
 eventually m1 'qsfs status | grep BACKEND_DOWN'
 documented n1 'qsfs backend replace 2 /disks/b/qsfs=3500GiB --apply' \
-  '2 /disks/b/qsfs=3500GiB' "$dead ${disks[dead]}=2GiB"
+  '2 /disks/b/qsfs=3500GiB' "$dead ${disks[dead]}=1500MiB"
 eventually m1 'qsfs health'
 documented m1 'qsfs --local-admin backend retire 2 --apply' 2 "$dead"
 

@@ -15,12 +15,10 @@ join_agent() {
 reinstall() {
   echo "$1 loses its system disk"
   power_off "$1" KILL
-  umount "$work/$1/root"
-  mv "$work/$1/changes/disks" "$work/$1/disks"
+  umount --recursive "$work/$1/root"
   rm -r "$work/$1"/{changes,work}
-  mkdir "$work/$1/changes"
-  mv "$work/$1/disks" "$work/$1/changes/"
   make_system_disk "$1"
+  mount_disks "$1" "$work/$1/root"
   boot "$1"
   on "$1" '[ ! -e /var/lib/qsfs ]; [ ! -e /etc/qsfs ]; adduser --quiet --system --group --no-create-home earlier'
   install_package "$1"
@@ -32,7 +30,6 @@ backends() { on m1 'qsfs backend list' | awk '{ print $1, $2, $3, $4 }'; }
 rebuilt() { on "$1" 'journalctl --quiet --unit qsfs-agent' | awk '/rebuilt shard/ { n++ } END { print n + 0 }'; }
 
 echo "m2 gets disks too"
-on m2 'mkdir -p /disks/{a,b}/lost+found'
 join_agent m2 par
 eventually m1 'qsfs health; head -c 1M /dev/urandom >>/mnt/photos/filler; qsfs sync /mnt/photos
   qsfs backend list | awk "\$3 == \"m2\" && \$9 > 0" | grep .'
