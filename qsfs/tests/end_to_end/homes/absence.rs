@@ -179,16 +179,10 @@ fn unchanged_data_does_not_cross_the_line_after_an_outage() {
 
 /// Pushes a photo while the second home is off. That home then gets the metadata, but no shards.
 pub(super) fn fall_behind(household: &mut Household, photo: u64) {
-    fall_behind_after(household, photo, |_| {});
-}
-
-/// Like [`fall_behind`], and calls `before_push` when the photo is written.
-fn fall_behind_after(household: &mut Household, photo: u64, before_push: impl Fn(&Household)) {
     household.run(Ams, "heal pause").ok();
     household.power_off(Par);
     household.wait_for_backends(Par, ABSENT);
     ALBUM.add(&household.mount(), photo);
-    before_push(household);
     household.push();
     household.power_on(Par, 100.0);
     household.wait_for_backends(Par, &["up"]);
@@ -277,20 +271,28 @@ fn read_set_aside(household: &Household, album: &Album) -> BTreeSet<u64> {
 }
 
 /// The takeover dropped a file that was only in the tail when the second home went off. Later it kept that file, but
-/// could not push it, because the state that was set aside had its datafile.
+/// could not push it, because the state that was set aside had its datafile. It also dropped a tail whose first segment
+/// was only at the main home, although the next segment repeats it.
 #[test]
 fn a_takeover_keeps_the_tail_of_the_safe_state_and_sets_the_rest_aside() {
     let Some(mut household) = Household::start(HomeLayout::Two) else {
         return;
     };
     fill(&household, 1, 1);
+    household.power_off(Par);
+    household.wait_for_backends(Par, ABSENT);
+    // The push ends the segment that the second home had.
+    fs::write(household.mount().join("note"), "").unwrap();
+    household.push();
     ALBUM.add(&household.mount(), 2);
+    wait_for_tail_at_main_home(&household);
+    household.power_on(Par, 100.0);
+    wait_for("a copy at each home", || household.healed());
     wait_for("the tail at the second home", || {
         let (found, printed) = household.extract(&household.freeze(), Ams, &ALBUM, "");
         holds(found.complete.contains(&2), printed)
     });
-    // A takeover continues only a tail that had ended before the next push. The page of known faults says so.
-    fall_behind_after(&mut household, 3, wait_for_tail_at_main_home);
+    fall_behind(&mut household, 3);
     lose_main_home(&mut household);
     assert_eq!(
         ALBUM.read(&household.machine(Par).mount()).complete,
@@ -395,11 +397,17 @@ fn a_volume_at_its_storage_limit_can_be_emptied_while_a_home_is_off() {
     household
         .run(Ams, "volume set photos --storage-limit 100MiB")
         .ok();
-    let photos = fill(&household, 38, 2);
+    fill(&household, 30, 2);
+    // For a moment after a push, the mount may count its shards twice.
+    for number in 31..=38 {
+        wait_for("room", || ALBUM.try_add(&household.mount(), number));
+        household.push();
+    }
+    wait_for("a copy at each home", || household.healed());
     household.run(Ams, "heal away par 3d").ok();
     household.power_off(Par);
     household.wait_for_backends(Par, ABSENT);
-    for number in photos {
+    for number in 1..=38 {
         Album::remove(&household.mount(), number);
     }
     for number in 101..=115 {

@@ -210,7 +210,8 @@ fn restore_tail<K: Kv>(
     segments: Vec<TailSegment>,
     missing: &[BackendId],
 ) -> Result<Applied, ApplyCommandError> {
-    let remaining = segments.into_iter().map_while(|mut segment| {
+    // A safer segment repeats all that came before it, so it is of use without those. The mount finds any gap.
+    let remaining = segments.into_iter().filter_map(|mut segment| {
         segment.members.retain(|member| !missing.contains(member));
         // An agent may have deleted it, which must not keep the volume from mounting.
         segment.required = false;
