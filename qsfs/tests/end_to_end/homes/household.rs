@@ -6,12 +6,14 @@ use super::album::{Album, FoundPhotos};
 use super::machine::{INIT, Machine, Site, follow_advice, join};
 use nix::sys::signal::Signal;
 use qsfs_admin::cluster_file::local_admin;
+use qsfs_disk::media::DiskMedia;
 use qsfs_jepsen_tests::binary::tool;
 use qsfs_jepsen_tests::lab::LabHost::{self, Ams, Par};
 use qsfs_jepsen_tests::lab::{AddressPlan, LabNetwork};
 use qsfs_jepsen_tests::requirements::{has_programs, is_root_to, skip};
 use qsfs_jepsen_tests::wait::holds;
 use qsfs_jepsen_tests::{CommandOutput, process, wait_for, wait_for_success};
+use qsfs_metad::log::durable_end;
 use qsfs_proto::api::Head;
 use qsfs_proto::client::MetadClient;
 use qsfs_proto::status::Status;
@@ -155,6 +157,13 @@ impl Household {
 
     /// Restarts a machine after a power cut, and leaves its line as it is.
     pub(super) fn reboot(&mut self, home: LabHost) {
+        // A node notes only after some seconds what is committed, and needs that note to start without a leader.
+        let (_, applied) = wait_for("the node", || self.ask_node(home).ok_or("it is silent"));
+        let log = self.machine(home).dir().join("data/metad/log");
+        wait_for("the note of the last commit", || {
+            let noted = durable_end::load(&DiskMedia, &log).unwrap().committed;
+            holds(noted.is_some_and(|id| id.index >= applied), applied)
+        });
         let machine = &mut self.machines[position(home)];
         machine.power_off();
         self.network.on(home, || machine.power_on());
@@ -215,13 +224,19 @@ impl Household {
 
     /// The head of the volume, as the metadata node of one home has it.
     pub(super) fn head_at(&self, home: LabHost) -> Option<Head> {
+        Some(self.ask_node(home)?.0)
+    }
+
+    /// Returns that head, and the index of the last entry that the node has applied.
+    fn ask_node(&self, home: LabHost) -> Option<(Head, u64)> {
         let machine = self.machine(home);
         let admin = local_admin(&machine.dir().join("data/metad")).unwrap();
         let ask = async || {
             let own = vec![format!("{}:7400", machine.address)];
             let client =
                 MetadClient::new(own, admin.identity(), ClientId::random(&mut os_rng())).unwrap();
-            Some(client.stale().volumes().await.ok()?.pop()?.head)
+            let stale = client.stale();
+            Some((stale.volumes().await.ok()?.pop()?.head, stale.applied()))
         };
         self.network.on(home, || {
             tokio::runtime::Runtime::new().unwrap().block_on(ask())
