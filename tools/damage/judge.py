@@ -32,7 +32,9 @@ class Extraction:
 
     @classmethod
     def read(cls, target: Path, code: int, output: str) -> "Extraction":
-        files = {str(path.relative_to(target)): path.read_bytes() for path in target.rglob("*") if path.is_file()}
+        # An extraction that is incomplete keeps its notes for the next run.
+        paths = [path for path in target.rglob("*") if path.is_file() and path.parent != target / ".qsfs-extract"]
+        files = {str(path.relative_to(target)): path.read_bytes() for path in paths}
         lines = [line.partition("\t") for line in files.pop("QSFS-INCOMPLETE.txt", b"").decode().splitlines()]
         return cls(code, files, {path[1:]: text for path, tab, text in lines if tab}, output)
 
