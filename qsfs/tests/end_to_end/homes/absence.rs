@@ -394,6 +394,7 @@ fn a_volume_at_its_storage_limit_can_be_emptied_while_a_home_is_off() {
     let Some(mut household) = Household::start(HomeLayout::Two) else {
         return;
     };
+    household.wait_for_policy_at_mount();
     household
         .run(Ams, "volume set photos --storage-limit 100MiB")
         .ok();

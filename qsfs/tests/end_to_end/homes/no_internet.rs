@@ -18,11 +18,11 @@ fn cut_off(layout: HomeLayout) -> Option<Household> {
         let (status, json) = household.status()?;
         holds(status.quorum.healthy == 3, json)
     });
+    household.wait_for_policy_at_mount();
     for number in 0..4 {
         ALBUM.add(&household.mount(), number);
         household.run(Ams, "sync @-mount").ok();
     }
-    // The mount may have stored the first photos before it learned of the new policy.
     wait_for("the policy of all photos", || household.healed());
     household.empty_cache();
     let head = household.status().unwrap().0.volumes[0].head;

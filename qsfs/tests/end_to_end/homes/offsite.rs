@@ -18,6 +18,7 @@ const ALBUM: Album = Album {
 /// Two homes with the slowest supported uplink, and a backlog limit that is scaled down.
 fn slow_household() -> Option<Household> {
     let household = Household::start(HomeLayout::Two)?;
+    household.wait_for_policy_at_mount();
     household.run(Ams, "sync @-mount").ok();
     household.run(Ams, "limit @-mount --max-at-risk 64M").ok();
     household.set_uplink(2.0);
