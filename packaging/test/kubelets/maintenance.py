@@ -204,11 +204,13 @@ def replace_authority() -> None:
         wait_for(line, lambda line=line: [sh(f"cd {PACKAGING.parent} && {line}")])
     wait_for("a node to fail to follow", lambda: "node.toml" in sh("kubectl -n qsfs logs qsfs-metad-2 -c join"))
     obstacle.rmdir()
+    wait_for("all pods to be ready", lambda: len(running("-n qsfs")) == 13)
+    # The kit of a volume recovers the cluster only after it has had a writer, so the status is not ok before that.
+    sh("kubectl scale deployment writer --replicas 1")
+    compare()
     wait_until_healthy()
     assert ids() == former_ids
     assert "ecdsa" in sh(f"{admin} certificate show")
-    sh("kubectl scale deployment writer --replicas 1")
-    compare()
 
 
 def update_team():
