@@ -3,7 +3,7 @@
 
 use anyhow::{Result, ensure};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
-use qsfs_jepsen_tests::binary::run_within;
+use qsfs_jepsen_tests::binary::{measured_program, run_within};
 use qsfs_jepsen_tests::losses::{Backends, Loss, ThreeLocations};
 use qsfs_shards::NewObject;
 use qsfs_volume::kit::RecoveryKit;
@@ -13,7 +13,7 @@ use std::fs;
 use std::time::{Duration, Instant};
 
 fn start() -> ThreeLocations {
-    ThreeLocations::start(env!("CARGO_BIN_EXE_qsfs").as_ref())
+    ThreeLocations::start(&measured_program(env!("CARGO_BIN_EXE_qsfs")))
 }
 
 fn seconds(cluster: &ThreeLocations, line: &str) -> f64 {
@@ -115,7 +115,8 @@ fn extract(what: &str, make_files: &str) {
     let copy = timed("cp -a --reflink=never expected out");
     let [all, without_location] = [0, 1].map(|lost| {
         let disks = cluster.agents[lost..].join(" --from ");
-        let program = env!("CARGO_BIN_EXE_qsfs");
+        let program = measured_program(env!("CARGO_BIN_EXE_qsfs"));
+        let program = program.display();
         timed(&format!(
             "{program} extract --kit files.kit --from {disks} --to out"
         ))

@@ -11,6 +11,7 @@ mod seeded_mirror;
 use anyhow::{Context as _, Result, ensure};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use namespace::{FILE_BYTES, Tree};
+use qsfs_jepsen_tests::binary::measured_program;
 use qsfs_jepsen_tests::losses::{Backends, Loss, ThreeLocations};
 use qsfs_jepsen_tests::process::{all_naming, resident_bytes};
 use qsfs_jepsen_tests::wait::{holds, wait_within};
@@ -175,7 +176,7 @@ fn main() -> Result<()> {
     let fraction = fractions.into_iter().find(|&(option, _)| named(option));
     let divisor = fraction.map_or(1, |(_, divisor)| divisor);
     let (files, records) = (30_000_000 / divisor, 1_000_000 / divisor);
-    let mut cluster = ThreeLocations::start(env!("CARGO_BIN_EXE_qsfs").as_ref());
+    let mut cluster = ThreeLocations::start(&measured_program(env!("CARGO_BIN_EXE_qsfs")));
     if named("seeded-mirror") {
         return seeded_mirror::run(&mut cluster, records);
     }

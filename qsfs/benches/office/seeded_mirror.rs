@@ -5,6 +5,7 @@
 use super::{RECORDS_PER_COMMIT, become_writer, measure, peak_mib};
 use anyhow::Result;
 use qsfs_jepsen_tests::Daemons;
+use qsfs_jepsen_tests::binary::measured_program;
 use qsfs_jepsen_tests::dev_cluster::shell;
 use qsfs_jepsen_tests::losses::{Backends, ThreeLocations};
 use qsfs_jepsen_tests::process::all_naming;
@@ -103,7 +104,7 @@ pub(crate) fn run(cluster: &mut ThreeLocations, records: u64) -> Result<()> {
 
 /// Makes a new machine from the mirror. The command stays in the foreground, and starts the other processes.
 fn measure_recovery(lost: &ThreeLocations) {
-    let mut new = Daemons::new(env!("CARGO_BIN_EXE_qsfs").as_ref());
+    let mut new = Daemons::new(&measured_program(env!("CARGO_BIN_EXE_qsfs")));
     shell(new.base(), "mkdir a b");
     let line = format!(
         "recover mirror ~/usb --kit ~/files.kit --location home --listen 127.77.0.1 --no-mount --data {0}/data \

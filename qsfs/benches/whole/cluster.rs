@@ -1,7 +1,7 @@
 //! Measures the processes of a `qsfs dev` cluster.
 
 use anyhow::{Result, ensure};
-use qsfs_jepsen_tests::binary::run_within;
+use qsfs_jepsen_tests::binary::{measured_program, run_within};
 use qsfs_jepsen_tests::process::resident_bytes;
 use qsfs_jepsen_tests::{DevCluster, DevOptions};
 use std::fs;
@@ -19,9 +19,9 @@ pub(crate) const USUAL_INTERVALS: &[&str] = &[
 ];
 const COMMAND_DEADLINE: Duration = Duration::from_secs(3_600);
 
-/// The program under measurement: `$QSFS_BENCH_PROGRAM`, or else the one that was built with this benchmark.
+/// The program under measurement.
 pub(crate) fn program() -> PathBuf {
-    std::env::var_os("QSFS_BENCH_PROGRAM").map_or(env!("CARGO_BIN_EXE_qsfs").into(), PathBuf::from)
+    measured_program(env!("CARGO_BIN_EXE_qsfs"))
 }
 
 /// A running cluster.
