@@ -398,17 +398,11 @@ fn a_volume_at_its_storage_limit_can_be_emptied_while_a_home_is_off() {
     household
         .run(Ams, "volume set photos --storage-limit 100MiB")
         .ok();
-    fill(&household, 30, 2);
-    // For a moment after a push, the mount may count its shards twice.
-    for number in 31..=38 {
-        wait_for("room", || ALBUM.try_add(&household.mount(), number));
-        household.push();
-    }
-    wait_for("a copy at each home", || household.healed());
+    let photos = fill(&household, 38, 2);
     household.run(Ams, "heal away par 3d").ok();
     household.power_off(Par);
     household.wait_for_backends(Par, ABSENT);
-    for number in 1..=38 {
+    for number in photos {
         Album::remove(&household.mount(), number);
     }
     for number in 101..=115 {

@@ -29,13 +29,9 @@ impl Album {
 
     /// The photo gets its name last, so no state of the volume has a part of it under that name.
     pub(super) fn add(&self, dir: &Path, number: u64) {
-        self.try_add(dir, number).unwrap();
-    }
-
-    pub(super) fn try_add(&self, dir: &Path, number: u64) -> std::io::Result<()> {
         let incoming = dir.join("incoming");
-        fs::write(&incoming, self.content(number))?;
-        fs::rename(incoming, dir.join(format!("{PREFIX}{number}")))
+        fs::write(&incoming, self.content(number)).unwrap();
+        fs::rename(incoming, dir.join(format!("{PREFIX}{number}"))).unwrap();
     }
 
     pub(super) fn remove(dir: &Path, number: u64) {
