@@ -61,6 +61,12 @@ fn assert_hidden_from_readers(cluster: &DevCluster, key: &S3Credentials) {
     assert!(matches!(rules, Err(MetadError::Denied(_))), "{rules:?}");
 }
 
+/// Whether a request without a key gets this object, whose contents are "text".
+fn is_public_object(cluster: &DevCluster, gateway: &GatewayProcess, object: &str) -> bool {
+    let url = format!("{}/{object}", gateway.url);
+    tool(cluster.base(), "curl", &["-s", "--noproxy", "*", &url]).stdout == "text"
+}
+
 /// Returns the number of a retained state that has all that was pushed.
 fn wait_until_retained(cluster: &DevCluster) -> u64 {
     let kit = RecoveryKit::load(&cluster.data().join("volume.kit")).unwrap();
@@ -122,10 +128,8 @@ fn readers_learn_no_secret_and_no_ended_access_comes_back() {
     }
     owner.request("PUT", "by-put", &[], &[]).ok();
     owner.request("PUT", "by-put/a", &public_read, b"text").ok();
-    let is_public = |gateway: &GatewayProcess, object: &str| {
-        let url = format!("{}/{object}", gateway.url);
-        tool(cluster.base(), "curl", &["-s", "--noproxy", "*", &url]).stdout == "text"
-    };
+    let is_public =
+        |gateway: &GatewayProcess, object: &str| is_public_object(&cluster, gateway, object);
     let accesses = |gateway: &GatewayProcess| {
         let keys = [&kept, &removed, &released]
             .map(|key| gateway.client(key).get("by-policy").status == 200);
@@ -187,4 +191,50 @@ fn readers_learn_no_secret_and_no_ended_access_comes_back() {
     owner.request("PUT", "by-acl?acl", &public_read, &[]).ok();
     owner.put("by-policy?policy", POLICY).ok();
     assert_eq!(accesses(&gateway)[1], [true; 3]);
+}
+
+/// A restore made a bucket public again that was deleted, and then created as a private one.
+#[test]
+fn a_deleted_bucket_returns_as_a_private_one() {
+    let Some(cluster) = patient_cluster("--locations 1 --backends 2 --policy 1+1") else {
+        return;
+    };
+    cluster.run("umount ~/mnt").ok();
+    let mut gateway = GatewayProcess::start(&cluster, "gateway", &[]);
+    let key = gateway.create_key(&cluster, &["--all-buckets"]);
+    let owner = gateway.client(&key);
+    let buckets = ["by-acl", "by-policy", "kept"];
+    for (bucket, acl) in buckets
+        .into_iter()
+        .zip(["public-read", "private", "public-read"])
+    {
+        owner
+            .request("PUT", bucket, &[("x-amz-acl", acl)], &[])
+            .ok();
+        owner.put(&format!("{bucket}/object"), b"text").ok();
+    }
+    owner.put("by-policy?policy", POLICY).ok();
+    let are_public = |gateway: &GatewayProcess| {
+        buckets.map(|bucket| is_public_object(&cluster, gateway, &format!("{bucket}/object")))
+    };
+    assert_eq!(are_public(&gateway), [true; 3]);
+    cluster
+        .run("mount dev ~/mnt --shared --kit ~/dev/volume.kit --state-dir ~/shared")
+        .ok();
+    cluster.run("snapshot create ~/mnt open").ok();
+    cluster.run("umount ~/mnt").ok();
+
+    for bucket in ["by-acl", "by-policy"] {
+        owner.delete(&format!("{bucket}/object")).ok();
+        owner.delete(bucket).ok();
+    }
+    assert_eq!(owner.delete("kept").status, 409);
+    gateway.stop();
+    let restore = "snapshot restore dev open --kit ~/dev/volume.kit --apply";
+    wait_for_success(restore, || cluster.run(restore));
+    gateway = GatewayProcess::start(&cluster, "gateway", &[]);
+    for bucket in buckets {
+        gateway.client(&key).get(&format!("{bucket}/object")).ok();
+    }
+    assert_eq!(are_public(&gateway), [false, false, true]);
 }

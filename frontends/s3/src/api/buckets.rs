@@ -2,7 +2,8 @@
 
 use super::acl::{self, OWNERSHIP_XATTR};
 use super::{S3Answer, answer, done, owner, sent};
-use crate::access::PUBLIC_XATTR;
+use crate::access::{POLICY_XATTR, PUBLIC_XATTR};
+use crate::access_rules::PRIVATE;
 use crate::error::from_volume;
 use crate::metadata::{timestamp, xattr};
 use crate::store::{ObjectStore, UMASK, no_such_bucket};
@@ -127,9 +128,14 @@ pub(super) async fn delete_bucket(
             "The bucket has a quota. Remove that first, with `qsfs quota`."
         ));
     }
+    let grants = [
+        (PUBLIC_XATTR, store.is_public(&bucket).await?),
+        (POLICY_XATTR, store.policy_text(&bucket).await?.is_some()),
+    ];
+    let name = &request.input.bucket;
     let rmdir = Change::Rmdir {
         parent: Ino::ROOT,
-        name: request.input.bucket.into(),
+        name: name.clone().into(),
     };
     store
         .change(rmdir, store.owner_of(&bucket))
@@ -142,6 +148,13 @@ pub(super) async fn delete_bucket(
             ),
             _ => from_volume(error),
         })?;
+    // The rules come after the removal, because a bucket that is not empty must keep its access. An error would not help
+    // the client, which can no longer repeat the request.
+    for (setting, _) in grants.into_iter().filter(|(_, is_granted)| *is_granted) {
+        if let Err(error) = store.set_rule(&bucket, setting, PRIVATE).await {
+            tracing::warn!(bucket = name, %error, "a deleted bucket will be public again if it is restored");
+        }
+    }
     for upload in store.uploads(bucket.ino).await? {
         store.end_upload(upload).await?;
     }
