@@ -154,6 +154,8 @@ fn an_extraction_passes_a_lost_journal_and_marks_the_older_files() {
             .run(&format!("extract {from} --to ~/out"))
             .code_is(14);
         assert_has(&output.stdout, &["lost+found", &state]);
+        // The lost journal may have made files private.
+        assert_eq!(cluster.shell("stat -c %a out").trim(), "700");
         let contents = cluster
             .shell("cd out && cat still grown anew later/file lost+found/*/orphan | tr -d '\\n'");
         assert_eq!(contents, "11333");

@@ -34,7 +34,7 @@ pub enum WantedState {
     /// The state at the end of this journal, which a writer of at most this epoch has pushed.
     Journal(DatafileId, Epoch),
     /// A state that a takeover has set aside, with its tail. If journals are missing, this is the newest state from
-    /// before that takeover, and kept tails may stand in for them.
+    /// before that takeover: kept tails may stand in for them, and what follows a gap is used as for [`Self::Newest`].
     SetAside(DatafileId, Epoch),
     /// The newest journal that ends by this time, in ms since the Unix epoch and by the clock of its writer. The whole
     /// second counts.

@@ -153,12 +153,12 @@ impl VolumeDisks {
         }
         let head = chain.spans.last().map(|span| (span.id, span.epoch));
         let may_pass_gaps = match wanted {
-            WantedState::Newest => true,
+            WantedState::Newest | WantedState::SetAside(..) => true,
             WantedState::Journal(id, _) => search
                 .beyond_gaps(&chain)
                 .last()
                 .is_some_and(|last| last.id == id),
-            WantedState::SetAside(..) | WantedState::Time(_) => false,
+            WantedState::Time(_) => false,
         };
         if may_pass_gaps && self.pass_gaps(&mut state, &search, &chain)? {
             chain.newer = Some(StateRemark::GapsPassed {

@@ -254,13 +254,18 @@ pub(super) struct PlanCounts {
 impl Extraction<'_> {
     /// Returns the target as a directory of the plan. `is_new` says that an extraction has created it.
     pub(super) fn plan_target(&mut self, is_new: bool) -> Result<PlannedDirectory, DiskError> {
-        let attributes = self.volume.filesystem.getattr(Ino::ROOT)?;
+        let mut attributes = self.volume.filesystem.getattr(Ino::ROOT)?;
+        // A lost journal may have made any file or directory private.
+        let is_closed = self.volume.gaps.is_some();
+        if is_closed {
+            attributes.mode &= !0o077;
+        }
         self.reporter.report.has_no_permissions = !self.target.features.has_permissions;
         Ok(PlannedDirectory {
             path: PlannedPath::of(Path::new("")),
             attributes,
             origin: self.look_at_root(&attributes, is_new)?,
-            is_closed: false,
+            is_closed,
             is_wanted: true,
         })
     }

@@ -249,6 +249,42 @@ fn a_state_that_is_set_aside_keeps_its_tail() {
     assert_eq!(read_set_aside(&household, &SMALL), (1..=UNPUSHED).collect());
 }
 
+/// After the takeover, no state gave the files that were newer than a journal which the second home lacked.
+#[test]
+fn a_state_that_is_set_aside_gives_the_files_after_a_missing_journal() {
+    let Some(mut household) = Household::start(HomeLayout::Two) else {
+        return;
+    };
+    household.wait_for_policy_at_mount();
+    fill(&household, 1, 1);
+    fall_behind(&mut household, 2);
+    let gives = |household: &Household, options, photos: &[u64]| {
+        let (found, printed) = household.extract(&household.freeze(), Ams, &ALBUM, options);
+        holds(
+            photos.iter().all(|one| found.complete.contains(one)),
+            printed,
+        )
+    };
+    // The mount learns only within some seconds that the second home is back.
+    let mut pushed = 2;
+    wait_for("a push to both homes", || {
+        pushed += 1;
+        ALBUM.add(&household.mount(), pushed);
+        household.push();
+        gives(&household, "", &[pushed])
+    });
+    ALBUM.add(&household.mount(), pushed + 1);
+    let photos = [1, pushed, pushed + 1];
+    wait_for("the tail", || gives(&household, "", &photos));
+
+    lose_main_home(&mut household);
+    let shown = ALBUM.read(&household.machine(Par).mount()).complete;
+    assert_eq!(shown, [1].into());
+    for state in ["--state 1", "--state before-takeover"] {
+        wait_for(state, || gives(&household, state, &photos));
+    }
+}
+
 fn wait_for_tail_at_main_home(household: &Household) {
     wait_for("the status of the tail", || {
         let status = household.run(Ams, "status --json").stdout;
