@@ -8,8 +8,9 @@ use std::path::Path;
 /// The options that have an effect, as the error for an unknown option lists them.
 const KNOWN: &str = "ro, rw, noatime, relatime, strictatime, nodiratime, lazytime, allow_other, allow_root, dev, \
                      nodev, suid, nosuid, exec, noexec, sync, async, dirsync, nosymfollow, nosnapdir, remount, \
-                     allow_offline, retained, shared, leader_async, write_behind, never_lead, writeback, noopen, \
-                     max_read=BYTES, upload_limit=RATE, download_limit=RATE, max_at_risk=LIMIT, compaction_limit=RATE";
+                     allow_offline, retained, shared, shared_mount, leader_async, write_behind, never_lead, \
+                     writeback, noopen, max_read=BYTES, upload_limit=RATE, download_limit=RATE, max_at_risk=LIMIT, \
+                     compaction_limit=RATE";
 
 /// Options that need no action here: mount(8) or systemd carries them out, or they describe what every mount does.
 const HANDLED_ELSEWHERE: [&str; 11] = [
@@ -106,13 +107,15 @@ impl ParsedOptions {
     fn apply(&mut self, option: &str) -> bool {
         let flags = &mut self.flags;
         let more = &mut self.more_flags;
+        let option = option.strip_suffix('=').unwrap_or(option);
         match option.split_once('=').unwrap_or((option, "")) {
             ("ro" | "rw", "") => self.read_only = Some(option == "ro"),
             ("remount", "") => self.remount = true,
             ("nosnapdir", "") => self.hide_snapshots = true,
             ("allow_offline", "") => self.allow_offline = true,
             ("retained", "") => self.retained = true,
-            ("shared", "") => self.shared = true,
+            // mount(8) takes `shared` for the propagation of a mount, and does not pass it on.
+            ("shared" | "shared_mount", "") => self.shared = true,
             ("leader_async", "") => self.leader_async = true,
             ("write_behind", "") => self.write_behind = true,
             ("never_lead", "") => self.never_lead = true,
@@ -178,6 +181,15 @@ mod tests {
         assert_eq!(ParsedOptions::default().with(&options), expected);
         let refused = check("discard").expect_err("it means nothing here");
         assert!(refused.to_string().contains("relatime"), "{refused}");
+    }
+
+    /// `ro=` gave a writable mount.
+    #[test]
+    fn an_empty_value_does_not_turn_an_option_into_its_opposite() {
+        let parsed = |option: String| ParsedOptions::default().with(&[option]);
+        for name in ["ro", "nodiratime", "lazytime", "nosymfollow", "dev", "sync"] {
+            assert_eq!(parsed(format!("{name}=")), parsed(name.into()), "{name}");
+        }
     }
 
     #[test]

@@ -101,4 +101,11 @@ fn options_of_mount_have_their_effect() {
     );
     let said = run("umount data; mount -T fstab $PWD/data -o iversion 2>&1 || true");
     assert_has(&said, &["not a mount option"]);
+
+    // mount(8) keeps the option `shared` to itself.
+    run("mount -T fstab $PWD/data -o shared_mount,write_behind");
+    assert_has(
+        &cluster.run("cache status ~/data").ok().stdout,
+        &["shared mount: leads"],
+    );
 }
