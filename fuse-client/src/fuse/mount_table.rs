@@ -99,7 +99,9 @@ impl MountedOverlay {
     /// Returns the overlay of a process of `fuse-overlayfs`, given its directory in `/proc`. The mount table does not
     /// name such layers, but the process keeps them open.
     fn served_by(process: &Path) -> Option<Self> {
-        if std::fs::read(process.join("comm")).ok()? != b"fuse-overlayfs\n" {
+        // Its static builds have the processor at the end of their name.
+        let name = std::fs::read(process.join("comm")).ok()?;
+        if !name.starts_with(b"fuse-overlayfs") {
             return None;
         }
         let arguments = std::fs::read(process.join("cmdline")).ok()?;
@@ -109,7 +111,7 @@ impl MountedOverlay {
         };
         let mount = parse(&std::fs::read(process.join("mountinfo")).ok()?)
             .into_iter()
-            .filter(|mount| mount.kind == "fuse.fuse-overlayfs")
+            .filter(|mount| mount.kind.starts_with("fuse.fuse-overlayfs"))
             .max_by_key(is_named)?;
         let layers = std::fs::read_dir(process.join("fd"))
             .ok()?

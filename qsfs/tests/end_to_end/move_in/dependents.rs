@@ -108,7 +108,8 @@ fn layers_of_fuse_overlayfs_stay() {
     };
     let sh = |script: &str| words(&cluster, script);
     sh("mkdir -p merged old/{image/etc,diff,work}; echo low | tee old/{idle,image/etc/low}; cd old
-        fuse-overlayfs -o lowerdir=image,upperdir=diff,workdir=work ../merged; echo up > ../merged/etc/up");
+        cp $(command -v fuse-overlayfs) ../fuse-overlayfs-x86_64
+        ../fuse-overlayfs-x86_64 -o lowerdir=image,upperdir=diff,workdir=work ../merged; echo up > ../merged/etc/up");
     let moved = cluster.run("move ~/old ~/mnt");
     moved
         .code_is(1)
