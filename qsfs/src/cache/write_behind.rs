@@ -125,6 +125,16 @@ pub(super) fn export(
 fn copy_tree(from: &Path, to: &Path, linked: &mut HashMap<u64, PathBuf>) -> io::Result<()> {
     let found = fs::symlink_metadata(from)?;
     let attributes = LocalAttributes::like(&found, local_xattrs(from)?);
+    // A filesystem without hard links gets a copy for each name.
+    if linked
+        .get(&found.ino())
+        .is_some_and(|first| fs::hard_link(first, to).is_ok())
+    {
+        return Ok(());
+    }
+    if found.nlink() > 1 && !found.is_dir() {
+        linked.insert(found.ino(), to.to_owned());
+    }
     if found.is_symlink() {
         symlink(fs::read_link(from)?, to)?;
         LocalFile::At(to).restore(&attributes);
@@ -138,16 +148,6 @@ fn copy_tree(from: &Path, to: &Path, linked: &mut HashMap<u64, PathBuf>) -> io::
         }
         File::open(to)?
     } else {
-        // A filesystem without hard links gets a copy for each name.
-        if linked
-            .get(&found.ino())
-            .is_some_and(|first| fs::hard_link(first, to).is_ok())
-        {
-            return Ok(());
-        }
-        if found.nlink() > 1 {
-            linked.insert(found.ino(), to.to_owned());
-        }
         let mut copy = File::create_new(to)?;
         io::copy(&mut File::open(from)?, &mut copy)?;
         copy
@@ -173,13 +173,13 @@ mod tests {
             base,
             "mkdir -p from/below; echo text > from/file; ln from/file from/below/link; chmod 600 from/file; \
              setfacl -m u:4242:rw from/file; setfattr -n user.tag -v red from/file; \
-             ln -s file from/symlink; touch -h -d 2001-01-01 from/symlink",
+             ln -s file from/symlink; ln -P from/symlink from/twin; touch -h -d 2001-01-01 from/symlink",
         );
         copy_tree(&base.join("from"), &base.join("to"), &mut HashMap::new()).unwrap();
         let describe = |tree| {
             shell(
                 &base.join(tree),
-                "stat -c '%h %a' below/link; getfacl -n file; getfattr -d file; stat -c %Y symlink",
+                "stat -c '%h %a' below/link; getfacl -n file; getfattr -d file; stat -c '%h %Y' symlink",
             )
         };
         assert_eq!(describe("to"), describe("from"));
