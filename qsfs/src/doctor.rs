@@ -142,10 +142,7 @@ async fn check_cluster(
             )
         )
     });
-    checks.push(check(
-        "network between the nodes",
-        silent.map(|finding| format!("{}; see `qsfs explain {}`", finding.text, finding.name)),
-    ));
+    checks.push(check("network between the nodes", silent.map(explained)));
     let mut processes = crate::version::processes(connection).await?;
     let leader_ms = processes
         .iter()
@@ -173,10 +170,18 @@ async fn check_cluster(
             warnings.map(|warning| format!("{}: {warning}", process.name))
         })
     };
-    checks.push(check("disks of the agents", warnings("agent")));
+    let down = findings
+        .iter()
+        .filter(|one| one.is(FindingKind::BackendDown));
+    let of_disks = warnings("agent").chain(down.map(explained));
+    checks.push(check("disks of the agents", of_disks));
     checks.push(check("notifications", warnings("metad")));
     checks.push(check("S3 access keys", warnings("mount")));
     Ok(processes)
+}
+
+fn explained(finding: &Finding) -> String {
+    format!("{}; see `qsfs explain {}`", finding.text, finding.name)
 }
 
 /// Returns the finding of the status about the clock of this process.

@@ -93,6 +93,13 @@ impl TailWriter {
         self.uncommitted.values().map(|entries| entries.bytes).sum()
     }
 
+    /// Whether some of the uncommitted entries could not be read from the members that are alive.
+    #[doc(hidden)]
+    pub fn has_gap(&self, is_alive: impl Fn(BackendId) -> bool) -> bool {
+        let is_readable = |segment: &TailSegment| segment.members.iter().copied().any(&is_alive);
+        TailSegment::have_gap(&self.needed_segments(), is_readable)
+    }
+
     /// Whether the members of the open segment could all fail together, and [`Self::open`] would try safer ones now.
     #[doc(hidden)]
     pub fn can_improve(&self) -> bool {

@@ -28,6 +28,8 @@ pub(crate) struct TailState {
     pub(crate) durable_entries: u64,
     /// No operation after `sent` is older than this time, in ms since the Unix epoch.
     pub(crate) unsent_since_ms: u64,
+    /// While the tail has a gap, the time of the oldest change that is not pushed, in ms since the Unix epoch.
+    pub(crate) exposed_since_ms: Option<u64>,
     pub(crate) degraded: bool,
     /// Whether an agent or metad knows of a newer writer.
     pub(crate) fenced: bool,
@@ -111,17 +113,18 @@ impl TailProgress {
     /// sends no tail.
     pub(crate) fn report(&self, sequence: u64) -> Option<TailReport> {
         let state = self.state.lock();
+        let unsent_since_ms = (state.sent < sequence).then_some(state.unsent_since_ms);
+        let since_ms = unsent_since_ms.into_iter().chain(state.exposed_since_ms);
         state.on.then(|| TailReport {
-            window_ms: if state.sent < sequence {
-                now_ms().saturating_sub(state.unsent_since_ms).max(1)
-            } else {
-                0
-            },
+            window_ms: (since_ms.min()).map_or(0, |ms| now_ms().saturating_sub(ms).max(1)),
             stored_bytes: state.stored_bytes,
             backends: state.members.clone(),
             fsync: state.mode.to_string(),
             degraded: state.degraded && matches!(state.mode, FsyncMode::Degrade(_)),
-            problem: state.problem.clone(),
+            problem: match state.exposed_since_ms {
+                Some(_) => TailReport::UNREADABLE.to_owned(),
+                None => state.problem.clone(),
+            },
         })
     }
 }

@@ -143,7 +143,10 @@ impl Replicator {
         if fenced {
             self.context.epoch.renew_now();
         }
+        let is_alive = |id| self.context.backends.living_site(id).is_some();
+        let at_risk = (self.writer.has_gap(is_alive)).then(|| self.context.store.at_risk());
         self.progress.with(|state| {
+            state.exposed_since_ms = at_risk.and_then(|at_risk| at_risk.oldest_ms);
             if state.problem.is_empty() && !problem.is_empty() {
                 tracing::info!(problem, "the tail is held up");
             }

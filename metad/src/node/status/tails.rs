@@ -2,7 +2,9 @@
 
 use super::findings::StatusInputs;
 use super::{LeaderView, StateView};
-use qsfs_proto::api::{FollowerReport, Intent, ProcessReport, TailSegment, Verdict, Volume};
+use qsfs_proto::api::{
+    FollowerReport, Intent, ProcessReport, TailReport, TailSegment, Verdict, Volume,
+};
 use qsfs_proto::internal::{KEY_WAS_ROTATED, VolumeSegment};
 use qsfs_proto::status::{Finding, FindingKind, StatusVerdict, VolumeStatus, holds_tails};
 use qsfs_proto::units;
@@ -117,17 +119,7 @@ fn readable_members(
     members
 }
 
-/// Whether a segment cannot be read, which makes the later ones useless. A later segment with more members is the
-/// exception, because the writer sends everything to it again.
-fn has_gap(segments: &[TailSegment], is_readable: impl Fn(&TailSegment) -> bool) -> bool {
-    let mut members_max = 0;
-    segments.iter().rev().any(|segment| {
-        members_max = members_max.max(segment.members.len());
-        segment.members.len() == members_max && !is_readable(segment)
-    })
-}
-
-/// Corrects the report of a writer whose tail cannot be read, because it counts all that it has ever sent as safe.
+/// Corrects the report of a writer whose tail cannot be read, because it may not know that yet.
 /// Returns a sentence if the unpushed changes would not survive the loss of the writer, or that of a location although
 /// the policy does.
 pub(super) fn judge_exposure(
@@ -144,10 +136,10 @@ pub(super) fn judge_exposure(
     let is_readable =
         |segment: &TailSegment| !readable_members(state, view, volume, segment).is_empty();
     if let Some(tail) = &mut status.tail
-        && has_gap(segments, is_readable)
+        && TailSegment::have_gap(segments, is_readable)
     {
         tail.window_ms = tail.window_ms.max(status.at_risk_age_s * 1_000).max(1);
-        tail.problem = "no disk that holds the tail answers".to_owned();
+        tail.problem = TailReport::UNREADABLE.to_owned();
         return Some("Changes that are not pushed yet exist only on the writer.".to_owned());
     }
     let members = readable_members(state, view, volume, segments.last()?);
@@ -193,29 +185,6 @@ pub(super) fn find_blocked_drains(
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn an_unreadable_segment_is_a_gap_unless_a_larger_one_repeats_it() {
-        let segment = |members: &&[u64]| TailSegment {
-            id: Default::default(),
-            members: members.iter().copied().map(BackendId).collect(),
-            required: false,
-            acknowledged: None,
-            last_sequence: None,
-        };
-        let is_readable = |segment: &TailSegment| segment.members.iter().any(|id| id.0 != 1);
-        let cases: [(&[&[u64]], bool); 5] = [
-            (&[], false),
-            (&[&[1]], true),
-            (&[&[1, 2]], false),
-            (&[&[1], &[2]], true),
-            (&[&[1], &[2, 3]], false),
-        ];
-        for (members, expected) in cases {
-            let segments: Vec<_> = members.iter().map(segment).collect();
-            assert_eq!(has_gap(&segments, is_readable), expected, "{members:?}");
-        }
-    }
 
     /// After a rotation, the status stayed `ok` for 30 seconds although the followers had stopped.
     #[test]

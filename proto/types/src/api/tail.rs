@@ -56,6 +56,19 @@ pub struct TailSegment {
     pub last_sequence: Option<u64>,
 }
 
+impl TailSegment {
+    /// Whether a segment cannot be read, which makes the later ones useless. A later segment with more members is the
+    /// exception, because the writer sends everything to it again.
+    #[doc(hidden)]
+    pub fn have_gap(segments: &[Self], is_readable: impl Fn(&Self) -> bool) -> bool {
+        let mut members_max = 0;
+        segments.iter().rev().any(|segment| {
+            members_max = members_max.max(segment.members.len());
+            segment.members.len() == members_max && !is_readable(segment)
+        })
+    }
+}
+
 /// Where the tail is. Only the writer changes it.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct TailLog {
@@ -128,6 +141,10 @@ pub struct TailReport {
 }
 
 impl TailReport {
+    /// The problem of a tail that has a gap.
+    #[doc(hidden)]
+    pub const UNREADABLE: &str = "no disk that holds the tail answers";
+
     /// Returns why the tail makes no progress or has too few copies, or `None` if all is well.
     pub fn problem(&self) -> Option<&str> {
         non_empty(&self.problem)
@@ -177,4 +194,36 @@ pub struct SnapshotRequest {
     pub name: qsfs_zstor::id::VolumeName,
     /// True to remove the snapshot, false to make it.
     pub remove: bool,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_unreadable_segment_is_a_gap_unless_a_larger_one_repeats_it() {
+        let segment = |members: &&[u64]| TailSegment {
+            id: SegmentId::default(),
+            members: members.iter().copied().map(BackendId).collect(),
+            required: false,
+            acknowledged: None,
+            last_sequence: None,
+        };
+        let is_readable = |segment: &TailSegment| segment.members.iter().any(|id| id.0 != 1);
+        let cases: [(&[&[u64]], bool); 5] = [
+            (&[], false),
+            (&[&[1]], true),
+            (&[&[1, 2]], false),
+            (&[&[1], &[2]], true),
+            (&[&[1], &[2, 3]], false),
+        ];
+        for (members, expected) in cases {
+            let segments: Vec<_> = members.iter().map(segment).collect();
+            assert_eq!(
+                TailSegment::have_gap(&segments, is_readable),
+                expected,
+                "{members:?}"
+            );
+        }
+    }
 }

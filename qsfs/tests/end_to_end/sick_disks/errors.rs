@@ -116,6 +116,11 @@ fn the_status_does_not_count_on_a_tail_whose_disk_is_dead() {
         let survives = cluster.volume()?.survives;
         holds(survives.contains("can be read only at loc2"), survives)
     });
+    // `qsfs doctor` called the disks of the agents ok meanwhile.
+    wait_for("doctor to name the disk", || {
+        let said = cluster.run("doctor").stdout;
+        holds(said.contains("qsfs explain BACKEND_DOWN"), said)
+    });
     writer.signal(Signal::SIGCONT);
 }
 
@@ -137,5 +142,9 @@ fn changes_are_at_risk_while_no_disk_of_their_tail_answers() {
         // The volume has no datafile yet, whose shards would show the loss.
         let may_fail = volume.may_still_fail != Some(Default::default());
         holds(is_shown && !may_fail, format!("{volume:?}"))
+    });
+    wait_for("the mount to show the risk too", || {
+        let said = cluster.run("cache status ~/client-1").ok().stdout;
+        holds(said.contains("at risk: last"), said)
     });
 }
