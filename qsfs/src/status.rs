@@ -16,6 +16,7 @@ use qsfs_admin::status_text::{
 };
 use qsfs_proto::ErrorKind;
 use qsfs_proto::api::Freshness;
+use qsfs_proto::identity::VolumeScope;
 use qsfs_proto::status::{LossBudget, Status, StatusVerdict, VolumeStatus};
 use std::fmt::Write as _;
 use std::io::IsTerminal;
@@ -89,6 +90,12 @@ pub(crate) async fn run(
                 };
                 screen::render(&status, &circumstances)
             })?;
+            let scope = connection.context().identity().peer().volume_scope();
+            if matches!(scope, Some(VolumeScope::One(_))) {
+                print(
+                    "The certificate of this machine is for one volume, so no others are shown.\n",
+                )?;
+            }
         }
         if !arguments.watch {
             return error.map_or(Ok(()), Err);
@@ -248,7 +255,7 @@ fn volume_lines(volume: &VolumeStatus) -> String {
     for limit in &volume.limited_by {
         let _ = write!(text, "\n  limit: {}", printable(limit));
     }
-    if left != volume.loss_budget {
+    if left != volume.loss_budget && volume.datafiles > 0 {
         let _ = write!(
             text,
             "\n  the shards alone survive: {}",

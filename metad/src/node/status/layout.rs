@@ -7,6 +7,7 @@ use crate::node::peers::node_info::NodeInfo;
 use crate::state::command::MemberRow;
 use qsfs_proto::api::{FollowerReport, Member};
 use qsfs_proto::status::{Finding, FindingKind, LossBudget, VolumeStatus};
+use std::collections::BTreeSet;
 
 /// The places of the metadata nodes.
 pub(super) struct Layout<'a> {
@@ -22,6 +23,44 @@ pub(super) fn any(count: u32, kind: &str) -> String {
     match count {
         1 => format!("any one {kind}"),
         _ => format!("any {count} {kind}s"),
+    }
+}
+
+/// Says after how much of the loss that the `files` survive the volume is still `usable`, if it is after any of it.
+fn goes_on(files: LossBudget, usable: LossBudget) -> Option<String> {
+    let (survived, usable, kind) = match files {
+        LossBudget {
+            locations: 0,
+            nodes: 0,
+            ..
+        } => (files.backends, usable.backends, "disk"),
+        LossBudget { locations: 0, .. } => (files.nodes, usable.nodes, "machine"),
+        _ => (files.locations, usable.locations, "location"),
+    };
+    let loss = match usable {
+        0 => return None,
+        _ if usable >= survived => "such a loss".to_owned(),
+        _ => format!("the loss of {}", any(usable, kind)),
+    };
+    Some(format!("Reading and writing go on after {loss}."))
+}
+
+/// Returns the host of a mount, whose name is `host:pid`.
+fn host_of(holder: &str) -> &str {
+    holder.rsplit_once(':').map_or(holder, |(host, _)| host)
+}
+
+/// Whether the loss of one location is known to hit both hosts. `known` has hosts with their locations. A name that
+/// occurs at several locations proves nothing.
+fn fail_together(one: &str, other: &str, known: &[(&str, &str)]) -> bool {
+    let [here, there] = [one, other].map(|host| {
+        let named = known.iter().filter(|(name, _)| *name == host);
+        BTreeSet::from_iter(named.map(|(_, location)| location))
+    });
+    match here.len() {
+        0 => one == other,
+        1 => here == there,
+        _ => false,
     }
 }
 
@@ -68,7 +107,7 @@ impl<'a> Layout<'a> {
             .flatten()
             .filter(|node| node.process.host == host);
         let is_unique = namesakes.count() <= 1;
-        let is_there = |holder: &str| holder.rsplit_once(':').is_some_and(|(at, _)| at == host);
+        let is_there = |holder: &str| host_of(holder) == host;
         let has_writer = is_unique && volume.writer.as_deref().is_some_and(is_there);
         let (there, elsewhere): (Vec<_>, Vec<_>) = followers.partition(|one| is_there(&one.holder));
         let abilities = there.iter().map(|one| self.ability(one));
@@ -84,6 +123,25 @@ impl<'a> Layout<'a> {
         }
     }
 
+    /// Returns the followers that can work, without the standbys that would be lost together with the writer.
+    fn successors<'v>(&self, volume: &'v VolumeStatus) -> Vec<&'v FollowerReport> {
+        let reports = self.members.iter().zip(self.nodes);
+        let known = Vec::from_iter(reports.filter_map(|(member, node)| {
+            Some((
+                node.as_ref()?.process.host.as_str(),
+                member.location.as_str(),
+            ))
+        }));
+        let is_beside_writer = |one: &FollowerReport| {
+            let writer = volume.writer.as_deref().map(host_of);
+            writer.is_some_and(|writer| fail_together(writer, host_of(&one.holder), &known))
+        };
+        let followers = volume.followers.iter();
+        followers
+            .filter(|one| one.problem().is_none() && !(one.standby && is_beside_writer(one)))
+            .collect()
+    }
+
     /// Describes `files`, the losses that the stored files survive, and `usable`, those after which the volume can
     /// still be mounted.
     pub(super) fn survives(
@@ -93,7 +151,8 @@ impl<'a> Layout<'a> {
         volume: &VolumeStatus,
         has_main_home: bool,
     ) -> String {
-        let needs_takeover = has_main_home && !volume.followers.iter().any(|one| one.standby);
+        let successors = self.successors(volume);
+        let needs_takeover = has_main_home && !successors.iter().any(|one| one.standby);
         let loss = match files {
             LossBudget {
                 locations: 0,
@@ -123,29 +182,23 @@ impl<'a> Layout<'a> {
             LossBudget { locations, .. } => any(locations, "location"),
         };
         let voters: Vec<_> = self.members.iter().filter(|member| member.voter).collect();
-        let stays_usable = match files {
-            LossBudget {
-                locations: 0,
-                nodes: 0,
-                ..
-            } => usable.backends > 0,
-            LossBudget { locations: 0, .. } => usable.nodes > 0,
-            _ => usable.locations > 0,
-        };
+        let goes_on = goes_on(files, usable);
+        let stays_usable = goes_on.is_some();
+        let goes_on = goes_on.unwrap_or_default();
         let then = match (self.copies.first(), &voters[..]) {
             (Some(copy), [main, ..]) if files.locations > 0 => self
                 .second_home(copy, volume)
                 .describe(main.location.as_str(), copy.location.as_str()),
             _ if stays_usable && needs_takeover && files.locations > 0 => {
-                let next_writer = match volume.followers.iter().map(|one| self.ability(one)).max() {
+                let next_writer = match successors.iter().map(|one| self.ability(one)).max() {
                     Some(MountAbility::Writes) => {
                         "Without the main home, another one writes after `qsfs takeover --apply` there"
                     }
                     _ => "If the writer is lost, no other mount is known that could take its place",
                 };
-                format!("Reading and writing go on after such a loss. {next_writer}.")
+                format!("{goes_on} {next_writer}.")
             }
-            _ if stays_usable => "Reading and writing go on after such a loss.".to_owned(),
+            _ if stays_usable => goes_on,
             (_, [only]) => format!("The volume works only while {} runs.", only.name),
             _ => "The volume works only while most metadata nodes run.".to_owned(),
         };
@@ -160,5 +213,54 @@ impl<'a> Layout<'a> {
             Some(FindingKind::MetadRenewing) => !is_copy(&finding.subject),
             _ => true,
         });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// With three voters, the status promised that the volume works without two of three locations.
+    #[test]
+    fn work_goes_on_only_after_the_losses_that_leave_the_volume_usable() {
+        let budget = |locations| LossBudget {
+            locations,
+            nodes: 2,
+            backends: 2,
+        };
+        let said = [0, 1, 2].map(|usable| goes_on(budget(2), budget(usable)));
+        let after = |loss| Some(format!("Reading and writing go on after {loss}."));
+        assert_eq!(
+            said,
+            [
+                None,
+                after("the loss of any one location"),
+                after("such a loss")
+            ]
+        );
+    }
+
+    /// A standby on the machine of the writer counted, so the status promised that writing goes on.
+    #[test]
+    fn hosts_fail_together_if_they_are_known_at_one_location() {
+        let known = [
+            ("nas", "home"),
+            ("tower", "home"),
+            ("mini", "parents"),
+            ("debian", "office"),
+            ("debian", "parents"),
+        ];
+        for (writer, standby, expected) in [
+            ("nas", "nas", true),
+            ("nas", "tower", true),
+            ("laptop", "laptop", true),
+            ("nas", "mini", false),
+            ("nas", "laptop", false),
+            ("laptop", "desktop", false),
+            ("debian", "debian", false),
+        ] {
+            let found = fail_together(writer, standby, &known);
+            assert_eq!(found, expected, "{writer} and {standby}");
+        }
     }
 }

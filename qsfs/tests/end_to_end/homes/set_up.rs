@@ -74,7 +74,7 @@ fn a_cluster_grows_from_one_home_to_three() {
         .ok();
     laptop.set_up("join --kit ~/reader.kit --mount @-mount", "read-only");
     laptop.wait_to_read("note", "one");
-    laptop.run("status").ok();
+    assert_has(&laptop.run("status").ok().stdout, &["no others are shown"]);
 
     // A shutdown pushes before the agent and the metadata node stop, and the same command starts everything again.
     fs::write(ams.mount().join("note"), "two").unwrap();
