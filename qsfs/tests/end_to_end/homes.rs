@@ -17,6 +17,7 @@ mod set_up;
 mod settings;
 mod soak;
 mod takeover;
+mod three_votes;
 mod traffic;
 mod uneven_disks;
 mod winner;

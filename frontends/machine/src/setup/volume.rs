@@ -8,6 +8,7 @@ use qsfs_admin::endpoints;
 use qsfs_admin::pinned_volume::{self, WithoutCluster};
 use qsfs_admin::renamed_volume;
 use qsfs_proto::context::Context;
+use qsfs_proto::internal::given_first;
 use qsfs_volume::kit::RecoveryKit;
 
 impl Setup {
@@ -129,7 +130,10 @@ impl Setup {
         });
         if !stays {
             self.machine.outdated.insert(Service::Gateway);
-            kits::save_in_new_dir(kit, &path)?;
+            // The gateway has no cluster file, and the nodes that the kit names may be off.
+            let mut kit = kit.clone();
+            kit.endpoints = given_first(&kit.endpoints, &self.context()?.known_addresses());
+            kits::save_in_new_dir(&kit, &path)?;
         }
         match self.supervisor {
             Some(_) => Ok(()),

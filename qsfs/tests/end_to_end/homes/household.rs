@@ -154,6 +154,14 @@ impl Household {
         wait_for_success("a push", || self.run(Ams, "sync @-mount --allow-degraded"));
     }
 
+    /// Stops a machine, and repeats its set-up with this command.
+    #[track_caller]
+    pub(super) fn set_up_again(&mut self, home: LabHost, line: &str) {
+        let machine = &mut self.machines[position(home)];
+        machine.shut_down();
+        self.network.on(home, || machine.set_up_server(line));
+    }
+
     pub(super) fn power_off(&mut self, home: LabHost) {
         self.network.unplug(home);
         self.machines[position(home)].power_off();
