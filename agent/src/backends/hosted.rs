@@ -553,11 +553,14 @@ impl HostedBackend {
         if let Err(error) = drop_page_cache(&pieces) {
             tracing::debug!(dir = %pieces.display(), %error, "cannot drop cached pages before the backend is opened");
         }
-        let options = NamespaceOptions::existing(&self.marker.namespace, pieces);
+        let options = NamespaceOptions::existing(&self.marker.namespace, pieces.clone());
         let namespace = self
             .engine
             .add_namespace(options)
             .map_err(|error| match error {
+                EngineError::Gone { .. } if pieces.is_dir() => {
+                    BackendProblem::NamespaceGone(pieces)
+                }
                 EngineError::Gone { .. } => BackendProblem::DirectoryGone(self.dir.clone()),
                 other => other.into(),
             })?;

@@ -25,6 +25,8 @@ pub(crate) enum BackendProblem {
     DiskBusy,
     #[error("directory {0} is gone")]
     DirectoryGone(PathBuf),
+    #[error("the file {0}/namespace is gone")]
+    NamespaceGone(PathBuf),
     #[error("directory {0} belongs to another backend")]
     OtherBackend(PathBuf),
     #[error("directory {0} is empty or not a backend: is its disk mounted?")]

@@ -89,9 +89,9 @@ pub enum NodeError {
     /// The node was removed from the cluster.
     #[error(
         "metad {name} was removed from the cluster. Delete its data directory: it is no longer needed, and it contains \
-         the private key of the cluster's certificate authority. To add this metad again, create a token with `qsfs \
-         token create --role metad`, join with an empty directory (`qsfs metad join`), and run `systemctl start \
-         qsfs-metad`"
+         the private key of the cluster's certificate authority. To add this machine again, set it up anew with `qsfs \
+         join`. After a set-up by hand, create a token with `qsfs token create --role metad`, join with an empty \
+         directory (`qsfs metad join`), and run `systemctl start qsfs-metad`"
     )]
     Removed {
         /// Name of the node.

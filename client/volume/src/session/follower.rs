@@ -331,7 +331,7 @@ impl Follower {
             path: self.context.store.dir().root().to_owned(),
             reason: "the metadata nodes were restored from a backup that lacks changes which this mount shows. It \
                 keeps its state unless the machine that wrote them pushes them again. To see the volume as it is now, \
-                unmount it and mount it again"
+                restart its service, or unmount it and mount it again"
                 .to_owned(),
         }
     }
@@ -341,7 +341,7 @@ impl Follower {
             step: "follow the volume with the state in",
             path: self.context.store.dir().root().to_owned(),
             reason: "the volume was rolled back, and this mount keeps showing the state before the rollback. To see \
-                the volume as it is now, unmount it and mount it again"
+                the volume as it is now, restart its service, or unmount it and mount it again"
                 .to_owned(),
         }
     }
