@@ -148,8 +148,8 @@ pub(super) async fn delete_bucket(
             ),
             _ => from_volume(error),
         })?;
-    // The rules come after the removal, because a bucket that is not empty must keep its access. An error would not help
-    // the client, which can no longer repeat the request.
+    // The rules come after the removal, because a bucket that is not empty must keep its access. An error would not
+    // help the client, which can no longer repeat the request.
     for (setting, _) in grants.into_iter().filter(|(_, is_granted)| *is_granted) {
         if let Err(error) = store.set_rule(&bucket, setting, PRIVATE).await {
             tracing::warn!(bucket = name, %error, "a deleted bucket will be public again if it is restored");
