@@ -16,7 +16,7 @@ pub const COMMAND_DEADLINE: Duration = Duration::from_secs(120);
 pub use crate::compat::binary::*;
 
 /// Returns the program that a benchmark measures: `$QSFS_BENCH_PROGRAM`, or else the one that was built with it.
-#[must_use]
+#[doc(hidden)]
 pub fn measured_program(built: &str) -> PathBuf {
     std::env::var_os("QSFS_BENCH_PROGRAM").map_or(built.into(), PathBuf::from)
 }
