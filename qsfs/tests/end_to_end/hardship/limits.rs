@@ -126,11 +126,35 @@ fn a_full_disk_blocks_no_reader_and_writes_resume_with_free_space() {
     cluster.interrupt();
 }
 
+/// Locks the pages of all files in a directory into memory, until the returned process loses its standard input.
+fn lock_pages(dir: &std::path::Path) -> std::process::Child {
+    use std::io::Read as _;
+    use std::process::{Command, Stdio};
+    const SCRIPT: &str = "
+import ctypes, mmap, os, sys
+files = [open(name, 'rb') for name in os.listdir() if os.path.getsize(name)]
+maps = [mmap.mmap(file.fileno(), 0, prot=mmap.PROT_READ) for file in files]
+MCL_CURRENT = 1
+assert ctypes.CDLL(None).mlockall(MCL_CURRENT) == 0
+print(flush=True)
+sys.stdin.read()";
+    let mut child = Command::new("python3")
+        .args(["-c", SCRIPT])
+        .current_dir(dir)
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .spawn()
+        .unwrap();
+    let locked = child.stdout.as_mut().unwrap().read_exact(&mut [0]);
+    locked.expect("the pages are locked");
+    child
+}
+
 /// After one failed sync, a mount did not work until the volume was mounted again. The disk in this test is
 /// thinly provisioned and overcommitted, so writes succeed and syncs fail.
 #[test]
 fn a_disk_is_used_again_after_failed_syncs() {
-    if !is_root_to("mount a small disk") || !has_programs(&["mkfs.ext4", "fstrim"]) {
+    if !is_root_to("mount a small disk") || !has_programs(&["mkfs.ext4", "fstrim", "python3"]) {
         return;
     }
     let Some(mut cluster) = start_patient() else {
@@ -158,12 +182,15 @@ fn a_disk_is_used_again_after_failed_syncs() {
     };
     let refused = (0..300).find(|number| synced(number).is_err());
     let refused = refused.expect("no sync failed");
+    // The kernel takes the pages that it could not write for clean. If it reclaims them, the mount cannot resume.
+    let mut locker = lock_pages(&second.state.join("datafiles"));
     assert_eq!(cluster.wait_finding("PUSH_BLOCKED"), ["thin"]);
     assert!(File::create(second.mount.join("new")).is_err());
     assert!(fs::read(second.mount.join("kept")).unwrap() == kept);
 
     fs::remove_file(filler).unwrap();
     wait_for_writes(&second.mount);
+    assert!(locker.wait().unwrap().success());
     synced(&refused).unwrap();
     second.sync_in_full();
     second.on(&["cache", "evict"], &["--all"]).ok();
