@@ -136,12 +136,12 @@ fn a_volume_fails_when_its_handover_panics_but_not_when_it_is_taken_over() {
     // The first volume keeps its lease until the program closes it. Then the standby takes over.
     std::thread::scope(|scope| {
         let handover = scope.spawn(|| cluster.run("volume handover dev --timeout 90s"));
-        runtime.block_on(async {
-            let error = timeout(PATIENCE, first.failed()).await.unwrap();
-            assert!(matches!(error, MountError::Task(_)), "{error:?}");
-            assert!(error.to_string().contains("the bug of this front end"));
-            first.close().await.unwrap();
-        });
+        let Ok(error) = runtime.block_on(async { timeout(PATIENCE, first.failed()).await }) else {
+            panic!("the handover has not begun: {:?}", handover.join().unwrap());
+        };
+        assert!(matches!(error, MountError::Task(_)), "{error:?}");
+        assert!(error.to_string().contains("the bug of this front end"));
+        runtime.block_on(first.close()).unwrap();
         handover.join().unwrap().ok();
     });
     wait_for("the standby to write", || {
