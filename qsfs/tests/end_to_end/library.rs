@@ -135,7 +135,13 @@ fn a_volume_fails_when_its_handover_panics_but_not_when_it_is_taken_over() {
 
     // The first volume keeps its lease until the program closes it. Then the standby takes over.
     std::thread::scope(|scope| {
-        let handover = scope.spawn(|| cluster.run("volume handover dev --timeout 90s"));
+        // A standby leaves the status for a moment if a busy machine delays its reports by some seconds.
+        let handover = scope.spawn(|| {
+            wait_for("the command to find the standby", || {
+                let output = cluster.run("volume handover dev --timeout 90s");
+                holds(!output.stderr.contains("has no standby"), &output.stderr).map(|()| output)
+            })
+        });
         let Ok(error) = runtime.block_on(async { timeout(PATIENCE, first.failed()).await }) else {
             panic!("the handover has not begun: {:?}", handover.join().unwrap());
         };
