@@ -128,7 +128,7 @@ impl SoakMachine {
             MountMode::Standby => &["-f", "--standby"],
             MountMode::Shared => &["-f", "--shared"],
             MountMode::WriteBehind => &["-f", "-o", "shared,write_behind"],
-            MountMode::Laptop => &["-f", "-o", "shared,write_behind,never_lead"],
+            MountMode::Laptop => &["-f", "-o", "shared_mount,write_behind,never_lead"],
             MountMode::Follower => &["-f", "-o", "ro"],
             MountMode::OfflineWriter => &["-f", "-o", "allow_offline"],
             MountMode::OfflineFollower => &["-f", "-o", "ro,allow_offline"],
