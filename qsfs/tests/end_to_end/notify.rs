@@ -88,6 +88,15 @@ impl Hook {
                 .ok_or_else(|| format!("{:?}", self.messages.lock()))
         })
     }
+
+    /// Waits for a message that has this value in a field. Other messages of that name may come before or after it.
+    fn wait_with(&self, event: &str, name: &str, field: &str, value: &str) {
+        wait_for(&format!("{event} {name} with {field} {value}"), || {
+            let messages = self.received(event, name);
+            let has_come = messages.iter().any(|message| message[field] == value);
+            holds(has_come, format!("{:?}", self.messages.lock()))
+        });
+    }
 }
 
 #[test]
@@ -123,20 +132,20 @@ fn one_node_sends_and_no_failure_loses_a_message() {
     hook.status.store(200, Ordering::Relaxed);
     hook.wait("ended", "PROTECTION_ENDING");
 
+    // A node that needed more than a second to start was reported as down, too.
+    hook.messages.lock().clear();
     cluster.kill(&[&sender]);
-    assert_eq!(hook.wait("began", "METAD_DOWN")["subject"], *sender);
+    hook.wait_with("began", "METAD_DOWN", "subject", &sender);
     let mut others = ["metad-1", "metad-2", "metad-3"]
         .into_iter()
         .filter(|name| *name != sender);
     let second = others.next().expect("three nodes");
+    let last = others.next().expect("three nodes");
     cluster.kill(&[second]);
-    assert_eq!(
-        hook.wait("began", "NO_QUORUM")["node"].as_str(),
-        others.next()
-    );
+    hook.wait_with("began", "NO_QUORUM", "node", last);
     cluster.start_again(&[&sender, second]);
     hook.wait("ended", "NO_QUORUM");
-    hook.wait("ended", "METAD_DOWN");
+    hook.wait_with("ended", "METAD_DOWN", "subject", &sender);
     assert!(!cluster.logs().contains("s3cret"));
 }
 
