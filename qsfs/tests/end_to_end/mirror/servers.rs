@@ -13,6 +13,7 @@ use qsfs_jepsen_tests::s3::{S3Client, S3Credentials};
 use qsfs_jepsen_tests::wait::{holds, wait_for, wait_for_success};
 use serde_json::json;
 use std::fs;
+use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Instant;
@@ -90,11 +91,7 @@ fn start_seaweedfs(program: &Path, dir: &Path, server: &str) -> (Background, fs:
     turn.lock().unwrap();
     let credentials = json!([{ "accessKey": key().id, "secretKey": key().secret }]);
     let identity = json!({ "name": "test", "credentials": credentials, "actions": ["Admin", "Read", "Write", "List"] });
-    fs::write(
-        dir.join("s3.json"),
-        json!({ "identities": [identity] }).to_string(),
-    )
-    .unwrap();
+    let settings = json!({ "identities": [identity] }).to_string();
     let port = |address: &str| address.rsplit(':').next().unwrap().to_owned();
     let mut command = Command::new(program);
     let line = "-logtostderr server -ip=127.0.0.1 -ip.bind=127.0.0.1 -dir=. -master.telemetry=false -volume.max=30 \
@@ -115,7 +112,21 @@ fn start_seaweedfs(program: &Path, dir: &Path, server: &str) -> (Background, fs:
     ] {
         command.arg(format!("-{option}={}", port(&free_address())));
     }
-    let weed = Background::spawn(&mut command, dir.join("log"));
+    let mut start = || {
+        fs::remove_dir_all(dir).unwrap();
+        fs::create_dir(dir).unwrap();
+        fs::write(dir.join("s3.json"), &settings).unwrap();
+        Background::spawn(&mut command, dir.join("log"))
+    };
+    // SeaweedFS 4.18 sometimes crashes while it elects its master, which is before it opens the port of S3.
+    let mut weed = start();
+    wait_for("SeaweedFS to listen", || {
+        if let Some(status) = weed.0.try_wait().unwrap() {
+            eprintln!("SeaweedFS has ended with {status}:\n{}", weed.log());
+            weed = start();
+        }
+        TcpStream::connect(server).map_err(|error| error.to_string())
+    });
     create_bucket(server);
     (weed, turn)
 }
