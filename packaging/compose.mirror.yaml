@@ -1,6 +1,6 @@
 services:
   mirror:
-    image: localhost/qsfs:0.10.0
+    image: localhost/qsfs:0.11.0
     command: mirror photos s3://my-bucket/qsfs --follow
     env_file: bucket.env
     network_mode: host

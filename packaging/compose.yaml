@@ -1,6 +1,6 @@
 services:
   qsfs:
-    image: localhost/qsfs:0.10.0
+    image: localhost/qsfs:0.11.0
     command: init --location home --disk /disks/a --disk /disks/b --volume photos --no-mount
     network_mode: host
     restart: unless-stopped

@@ -227,7 +227,7 @@ spec:
         - {name: registry, hostPath: {path: /var/lib/kubelet/plugins_registry, type: Directory}}
       containers:
         - name: driver
-          image: "localhost/qsfs:0.10.0"
+          image: "localhost/qsfs:0.11.0"
           securityContext: {privileged: true}
           env: [{name: QSFS_HOST_NAME, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}]
           volumeMounts:
@@ -260,7 +260,7 @@ spec:
         - {name: registry, hostPath: {path: /var/lib/kubelet/plugins_registry, type: Directory}}
       containers:
         - name: driver
-          image: "localhost/qsfs:0.10.0"
+          image: "localhost/qsfs:0.11.0"
           securityContext: {privileged: true}
           env: [{name: QSFS_HOST_NAME, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}]
           volumeMounts:
@@ -309,7 +309,7 @@ spec:
         - {name: certificate, secret: {secretName: qsfs-provisioner, defaultMode: 0440}}
       containers:
         - name: driver
-          image: "localhost/qsfs:0.10.0"
+          image: "localhost/qsfs:0.11.0"
           args:
             - csi
             - --controller
@@ -392,7 +392,7 @@ spec:
           secret: {secretName: qsfs-admin, optional: false, defaultMode: 0440}
       initContainers:
         - name: join
-          image: "localhost/qsfs:0.10.0"
+          image: "localhost/qsfs:0.11.0"
           args:
             - kubernetes
             - join
@@ -413,7 +413,7 @@ spec:
           volumeMounts: [{name: data, mountPath: /var/lib/qsfs}, {name: admin, mountPath: /etc/qsfs}]
       containers:
         - name: agent
-          image: "localhost/qsfs:0.10.0"
+          image: "localhost/qsfs:0.11.0"
           args: [agent, serve, --data=/var/lib/qsfs/agent, "--metrics=:9400"]
           startupProbe: {tcpSocket: {port: 7410}, failureThreshold: 180}
           readinessProbe: {tcpSocket: {port: 7410}}
@@ -461,7 +461,7 @@ spec:
           secret: {secretName: qsfs-admin, optional: true, defaultMode: 0440}
       initContainers:
         - name: join
-          image: "localhost/qsfs:0.10.0"
+          image: "localhost/qsfs:0.11.0"
           args:
             - kubernetes
             - join
@@ -482,7 +482,7 @@ spec:
           volumeMounts: [{name: data, mountPath: /var/lib/qsfs}, {name: admin, mountPath: /etc/qsfs}]
       containers:
         - name: metad
-          image: "localhost/qsfs:0.10.0"
+          image: "localhost/qsfs:0.11.0"
           args: [metad, serve, --data=/var/lib/qsfs/metad, "--metrics=:9400"]
           env:
             # The secret is optional, because the cluster needs this node more than its notifications.
@@ -499,7 +499,7 @@ spec:
             - {name: data, mountPath: /var/lib/qsfs}
             - {name: admin, mountPath: /etc/qsfs}
         - name: secrets
-          image: "localhost/qsfs:0.10.0"
+          image: "localhost/qsfs:0.11.0"
           args: [kubernetes, secrets, --authority=/var/lib/qsfs/metad, --namespace=qsfs]
           resources: {"limits":{"memory":"512Mi"},"requests":{"cpu":"10m","memory":"32Mi"}}
           securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}

@@ -1,7 +1,7 @@
 # docs/guide/kubernetes.md lists the values that cannot be changed after the installation.
 
 # Built from packaging/Containerfile. The default can never be pulled from a public registry.
-image: localhost/qsfs:0.10.0
+image: localhost/qsfs:0.11.0
 # The label of nodes whose values become locations.
 locationLabel: topology.kubernetes.io/zone
 kubeletDir: /var/lib/kubelet

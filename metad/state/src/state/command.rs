@@ -34,7 +34,8 @@ pub use crate::compat::command::*;
 /// Level 15: volumes have push logs, and a takeover can fall back to an earlier state and keeps its losing side.
 /// A sole voter can undo a jump of its clock, and the leader decides when audit events expire.
 /// The losing side of a takeover hands its choices over.
-pub const FEATURE_LEVEL: u32 = 15;
+/// Level 16: the commands that 0.11.0 adds.
+pub const FEATURE_LEVEL: u32 = 16;
 
 /// A command with its time and its request, as proposed to the log.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
