@@ -6,7 +6,7 @@ import subprocess
 from pathlib import Path
 
 # Oldest first.
-RELEASES = ["1bb4389", "11cf0ff", "d4203de5", "7dc4f32f", "d220db25"]
+RELEASES = ["1bb4389", "11cf0ff", "d4203de5", "7dc4f32f", "d220db25", "6825deb2"]
 ROOT = Path(__file__).resolve().parents[1]
 TARGET = Path(os.environ.get("CARGO_TARGET_DIR", ROOT / "target")).resolve()
 
