@@ -40,7 +40,7 @@ import stat
 import struct
 import sys
 import zlib
-from collections import ChainMap, defaultdict
+from collections import ChainMap, Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
@@ -1527,8 +1527,12 @@ class Places:
     mirrors: list[Path] = field(default_factory=list)
     # These files say that a backend keeps its tails on another disk.
     tail_pointers: list[Path] = field(default_factory=list)
+    # The directories that these files may name.
+    tail_directories: set[Path] = field(default_factory=set)
 
     def search(self, directory: Path, volume: bytes, report: Report, depth: int = 0) -> None:
+        if directory.name.startswith("backend-"):
+            self.tail_directories.add(directory)
         if directory.name == f"qsfs-{volume.hex()}":
             self.mirrors.append(directory)
         elif segment := re.fullmatch(volume.hex() + r"-(\d{1,19})-(\d{1,9})", directory.name):
@@ -1546,6 +1550,15 @@ class Places:
         self.labels += [path for path in paths if path.name == "qsfs-label"]
         self.tail_pointers += [path for path in paths if path.match("tails/elsewhere")]
         return [path for path in paths if path.is_dir() and not path.is_symlink()]
+
+    def lacks_tail_directory(self) -> bool:
+        """Compares only the last part of each path, because the disk may be mounted at another place now."""
+        found = Counter(path.name for path in self.tail_directories)
+        try:
+            lists = [os.fsdecode(pointer.read_bytes()).splitlines() for pointer in self.tail_pointers]
+        except OSError:
+            return True
+        return any(Counter(Path(line).name for line in lines) - found for lines in lists)
 
 
 def no_beginning(failures: Mapping[Name, Unreadable], advice: str) -> Fatal:
@@ -1604,7 +1617,7 @@ def head_of(chain: Sequence[Span]) -> Name:
     return Name(max(span.name.epoch for span in chain), chain[-1].name.datafile) if chain else Name(0, 0)
 
 
-def open_newest(source: Source, label: Label, has_tails_elsewhere: bool, report: Report) -> Namespace:
+def open_newest(source: Source, label: Label, lacks_tail_directory: bool, report: Report) -> Namespace:
     """Returns the newest state on the disks, with the unpushed changes."""
     newest_epoch = max([0, *(name.epoch for name in source.meta), *label.rollbacks])
     names = without_abandoned(list(source.meta), newest_epoch, label.rollbacks)
@@ -1621,7 +1634,7 @@ def open_newest(source: Source, label: Label, has_tails_elsewhere: bool, report:
     report_newer_journals([name for name in names if name > head], failures, is_continued, report)
     if not is_continued and has_signs_of_later_journal(namespace, label, head):
         report.problem("The volume may have later changes than could be read. Give more disks with --from.")
-    if has_tails_elsewhere and all(epoch < head.epoch for epoch, _ in source.tails):
+    if lacks_tail_directory and all(epoch < head.epoch for epoch, _ in source.tails):
         report.problem("Unpushed changes may be on another disk, which `tails/elsewhere` names. Give it with --from.")
     report_former_history(namespace, names, chain, report)
     return namespace
@@ -1846,7 +1859,7 @@ def open_volume(options: argparse.Namespace, report: Report) -> Namespace:
     label = newest_label(places.labels, kit, report)
     if options.journal is not None:
         return open_journal(source, label, options.journal, report)
-    return open_newest(source, label, bool(places.tail_pointers), report)
+    return open_newest(source, label, places.lacks_tail_directory(), report)
 
 
 def run(options: argparse.Namespace, report: Report) -> None:
