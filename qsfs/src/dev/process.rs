@@ -268,9 +268,19 @@ pub(super) fn is_running_for(pid: i32, dir: &Path) -> bool {
     let alive = ProcStat::of(pid).is_some_and(|stat| !stat.is_zombie);
     let dir = dir.as_os_str().as_bytes();
     alive
+        && is_process(pid)
         && command_line(pid)
             .windows(dir.len())
             .any(|window| window == dir)
+}
+
+/// Whether this id belongs to a process. Threads take their ids from the same range, and `/proc` answers for them too.
+fn is_process(pid: i32) -> bool {
+    let status = std::fs::read(format!("/proc/{pid}/status")).unwrap_or_default();
+    let own_group = format!("Tgid:\t{pid}");
+    status
+        .split(|byte| *byte == b'\n')
+        .any(|line| line == own_group.as_bytes())
 }
 
 /// Reads the command line of a process. Retries while it is empty: the kernel reports a successful exec to the
@@ -314,6 +324,17 @@ mod tests {
         process.wait_for_exit(Duration::from_secs(1)).await.unwrap();
         assert!(stranger.try_wait().unwrap().is_none());
         stranger.kill().await.unwrap();
+    }
+
+    /// After a restart of its container, `qsfs dev` took one of its own threads for the process in its old pid file,
+    /// and refused to start.
+    #[test]
+    fn a_thread_with_a_reused_pid_is_no_running_process() {
+        let program = PathBuf::from(std::env::args_os().next().unwrap());
+        assert!(is_running_for(std::process::id().cast_signed(), &program));
+        let thread =
+            std::thread::spawn(move || is_running_for(nix::unistd::gettid().as_raw(), &program));
+        assert!(!thread.join().unwrap());
     }
 
     #[tokio::test]
