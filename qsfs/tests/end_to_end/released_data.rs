@@ -17,7 +17,9 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 /// The releases whose data is kept, oldest first.
-pub(crate) const RELEASES: [&str; 5] = ["1bb4389", "11cf0ff", "d4203de5", "7dc4f32f", "d220db25"];
+pub(crate) const RELEASES: [&str; 6] = [
+    "1bb4389", "11cf0ff", "d4203de5", "7dc4f32f", "d220db25", "6825deb2",
+];
 /// Compression window of the archives: 128 MiB.
 const WINDOW_LOG: u32 = 27;
 /// Directory in which the data was created; configuration files contain it.
@@ -59,7 +61,7 @@ fn hexadecimal(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-fn sha256(mut from: impl Read) -> String {
+pub(crate) fn sha256(mut from: impl Read) -> String {
     let mut hash = Context::new(&SHA256);
     let mut buffer = vec![0; 1 << 20];
     loop {
@@ -354,6 +356,11 @@ fn the_cluster_of_d220db25_is_read_completely() {
     read_cluster_with_queue("d220db25");
 }
 
+#[test]
+fn the_cluster_of_6825deb2_is_read_completely() {
+    read_cluster_with_queue("6825deb2");
+}
+
 /// The newest file is in no datafile of the backends, and the kit is put together from its parts.
 fn take_over_with_tail(release: &str) {
     let test = format!("released_data::a_takeover_reads_the_tail_of_{release}");
@@ -401,6 +408,11 @@ fn a_takeover_reads_the_tail_of_7dc4f32f() {
 #[test]
 fn a_takeover_reads_the_tail_of_d220db25() {
     take_over_with_tail("d220db25");
+}
+
+#[test]
+fn a_takeover_reads_the_tail_of_6825deb2() {
+    take_over_with_tail("6825deb2");
 }
 
 #[test]

@@ -6,7 +6,8 @@ from pathlib import Path
 
 from support import INCOMPLETE, PROJECT, ReaderTest, listing
 
-RELEASES = sorted(path for path in (PROJECT / "jepsen-tests/released").iterdir() if path.is_dir())
+RELEASED = PROJECT / "jepsen-tests/released"
+RELEASES = sorted(path for path in RELEASED.iterdir() if path.is_dir())
 
 
 def expected(path: Path) -> set[str]:
@@ -15,7 +16,7 @@ def expected(path: Path) -> set[str]:
 
 class Released(ReaderTest):
     def unpack(self, archive: Path) -> Path:
-        directory = self.scratch / archive.parent.name
+        directory = self.scratch / f"{archive.parent.name}-{archive.name}"
         directory.mkdir()
         subprocess.check_call(["tar", "-C", directory, "-x", "-I", "zstd -d --long=27", "-f", archive])
         [top] = directory.iterdir()
@@ -61,13 +62,45 @@ class Released(ReaderTest):
                     files = self.read([top / "photos.paper"], [top / source], *options)
                     self.assertEqual(listing(files / "album"), expected(release / f"{name}.sha256"))
 
+    def test_a_branch_that_a_takeover_has_left_stays_out_of_the_present(self) -> None:
+        for case in ("stranded", "set-aside"):
+            for release in self.releases_with(f"{case}.tar.zst"):
+                top = self.unpack(release / f"{case}.tar.zst")
+                for homes in (["ams"], ["par"], ["ams", "par"]):
+                    with self.subTest(release=release.name, case=case, homes=homes):
+                        files = self.read([top / "photos.kit"], [top / home for home in homes])
+                        self.assertEqual(listing(files / "album"), expected(release / f"{case}-present.sha256"))
+
+    def test_a_mirror_is_read_with_a_paper_kit_that_retires_a_key(self) -> None:
+        for release in self.releases_with("stranded.tar.zst"):
+            with self.subTest(release=release.name):
+                top = self.unpack(release / "stranded.tar.zst")
+                present = expected(release / "stranded-present.sha256")
+                mirrored = {line for line in present if not line.startswith("'after-takeover' ")}
+                self.assertEqual(listing(self.read([top / "photos.paper"], [top / "mirror"]) / "album"), mirrored)
+
     def test_a_missing_ssd_with_tails_is_no_success(self) -> None:
-        top = self.unpack(self.releases_with("homes.sha256")[0] / "homes.tar.zst")
-        self.read([top / "photos.kit"], [top / "ams/a", top / "ams/b"], code=INCOMPLETE)
-        self.assertIn("tails/elsewhere", self.output)
+        for release in self.releases_with("homes.sha256"):
+            with self.subTest(release=release.name):
+                top = self.unpack(release / "homes.tar.zst")
+                self.read([top / "photos.kit"], [top / "ams/a", top / "ams/b"], code=INCOMPLETE)
+                self.assertIn("tails/elsewhere", self.output)
+
+    def test_an_ssd_without_a_new_tail_counts_only_if_it_has_every_listed_directory(self) -> None:
+        """The reader asked for the SSD although it was given, unless that had a tail of the last writer."""
+        top = self.unpack(RELEASED / "6825deb2/homes.tar.zst")
+        self.read([top / "photos.kit"], [top / "ams"])
+        pointer = top / "ams/a/qsfs/tails/elsewhere"
+        listed = pointer.read_text()
+        # A second SSD has a directory of the same name, and a damaged list names nothing that exists.
+        for text in (listed + listed.replace("/ssd/", "/former-ssd/"), "\0" * len(listed)):
+            pointer.write_text(text)
+            self.read([top / "photos.kit"], [top / "ams", top / "ams/ssd"], code=INCOMPLETE)
+            self.assertIn("tails/elsewhere", self.output)
 
     def test_wrong_kits_and_too_few_disks_are_explained(self) -> None:
-        data = self.unpack(self.releases_with("team.sha256")[0] / "cluster.tar.zst") / "data"
+        # The release is fixed, because the placement decides whether one machine has enough pieces of the journals.
+        data = self.unpack(RELEASED / "7dc4f32f/cluster.tar.zst") / "data"
         self.read([data / "volume.kit"], [data], code=INCOMPLETE)
         self.assertIn("use the newest kit", self.output)
         self.read([data / "volume-2.kit"], [data / "agent-loc1-1"], code=1)

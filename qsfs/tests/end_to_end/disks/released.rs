@@ -3,7 +3,7 @@
 use super::json_of;
 use crate::filled_cluster::assert_has;
 use crate::harness::daemons;
-use crate::released_data::{assert_complete, assert_listed, released, unpack};
+use crate::released_data::{RELEASES, assert_complete, assert_listed, released, unpack};
 use qsfs_jepsen_tests::binary::run_within;
 use qsfs_jepsen_tests::dev_cluster::{shell, skip_reason};
 use qsfs_jepsen_tests::requirements::skip;
@@ -11,7 +11,7 @@ use qsfs_jepsen_tests::{CommandOutput, Daemons, process};
 use std::os::unix::process::CommandExt as _;
 use std::time::Duration;
 
-const NEWEST: &str = "d220db25";
+const NEWEST: &str = RELEASES[RELEASES.len() - 1];
 const KIT: &str = "--kit ~/dev/volume-2.kit";
 const NOBODY: u32 = 65_534;
 
@@ -66,7 +66,8 @@ impl Drop for ReleasedDisks {
 
 #[test]
 fn the_disks_of_every_release_are_extracted_and_stay_unchanged() {
-    for release in ["11cf0ff", "d4203de5", "7dc4f32f", NEWEST] {
+    // The first release has a test of its own.
+    for release in RELEASES.into_iter().skip(1) {
         let Some(disks) = ReleasedDisks::unpack(release) else {
             return;
         };
@@ -163,9 +164,10 @@ fn damaged_disks_give_all_that_is_left_and_name_the_rest() {
     };
     let half = "--from ~/half";
     disks.shell("mkdir half && cp -a dev/agent-loc1-* half");
+    // Journals need fewer pieces than contents, so the other machine alone would give the names.
     let one = disks
         .run(&format!(
-            "extract {KIT} --from ~/half/agent-loc1-1 --to ~/none"
+            "extract {KIT} --from ~/half/agent-loc1-2 --to ~/none"
         ))
         .code_is(14);
     assert_has(
