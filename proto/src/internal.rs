@@ -10,9 +10,9 @@ pub use crate::join::preview::preview;
 pub use crate::join::{JoinSettings, join_with};
 pub use crate::signatures::{Signatures, UnknownSignatures};
 pub use qsfs_types::internal::{
-    AbsentTails, BackendClaim, ClusterClock, DiskCondition, Homes, JoinPreview, KEY_WAS_ROTATED,
-    MIRROR_CHECK_EVERY_MS, MirrorReport, OFFSITE_WITHIN_MS, OffsiteStatus, PUT_OFF_MAX,
-    PreviewRequest, SafeState, SetAsideStatus, StorageClaim, StorageKind, SurvivingState, TimeGap,
-    VolumeCapacity, VolumeFork, VolumeForks, VolumeSegment, VolumeStorage, WitnessedTime,
-    expected_shares, with_local_admin,
+    AbsentTails, BackendClaim, ClusterClock, DiskCheck, DiskCondition, DiskWitness, Homes,
+    JoinPreview, KEY_WAS_ROTATED, MIRROR_CHECK_EVERY_MS, MirrorReport, OFFSITE_WITHIN_MS,
+    OffsiteStatus, POSITION_BYTES_MAX, PUT_OFF_MAX, PositionOrder, PreviewRequest, SafeState,
+    SetAsideStatus, StorageClaim, StorageKind, SurvivingState, TimeGap, VolumeCapacity, VolumeFork,
+    VolumeForks, VolumeSegment, VolumeStorage, WitnessedTime, expected_shares, with_local_admin,
 };

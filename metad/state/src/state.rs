@@ -58,6 +58,7 @@ pub mod tombstones;
 mod unrecorded;
 pub(crate) mod volume_rows;
 pub mod volumes;
+mod witnessed;
 
 #[cfg(test)]
 pub mod tests;
@@ -418,6 +419,10 @@ fn run<K: Kv>(
         Command::SetSharedDisks(disks) => backends::set_shared_disks(state, disks),
         Command::MergeChoices(merge) => {
             lost_changes::merge(state, merge, now_ms)?;
+            Ok(Reply::Applied(Applied::Done))
+        }
+        Command::BeginTerm { term, id, index } => {
+            witnessed::begin_term(state, *term, *id, *index)?;
             Ok(Reply::Applied(Applied::Done))
         }
         Command::LimitTokenToCopy(hash) => members::limit_token_to_copy(state, hash),

@@ -23,6 +23,7 @@ pub(crate) mod storage_limit;
 mod stranded;
 pub(crate) mod tail;
 mod volume;
+pub(crate) mod witness;
 
 pub use access::{
     CA_VALIDITY, JoinGrant, JoinRequest, KnownClient, LEAF_VALIDITY, LEAF_VALIDITY_MIN, Role,

@@ -34,7 +34,7 @@ pub use crate::compat::command::*;
 /// Level 15: volumes have push logs, and a takeover can fall back to an earlier state and keeps its losing side.
 /// A sole voter can undo a jump of its clock, and the leader decides when audit events expire.
 /// The losing side of a takeover hands its choices over.
-/// Level 16: the commands that 0.11.0 adds.
+/// Level 16: terms have ids, and the stores on each backend are counted.
 pub const FEATURE_LEVEL: u32 = 16;
 
 /// A command with its time and its request, as proposed to the log.
@@ -148,6 +148,16 @@ pub enum Command {
     /// may need several shards on a disk.
     #[doc(hidden)]
     SetSharedDisks(BTreeMap<BackendId, BackendId>),
+    /// Gives the present term a random id, by which witnesses tell this history from others.
+    #[doc(hidden)]
+    BeginTerm {
+        /// The term of Raft.
+        term: u64,
+        /// The random number that its leader has drawn.
+        id: u64,
+        /// No entry of an earlier term has a higher index.
+        index: u64,
+    },
 }
 
 impl Command {
@@ -160,6 +170,7 @@ impl Command {
             ) if records.iter().any(crate::placement::is_on_last_backend) => 7,
             Self::Mutation(Mutation::ControlRepairs(RepairChange::SetAbsence { .. })) => 9,
             Self::SetTimeBack(_) => 10,
+            Self::BeginTerm { .. } => 16,
             Self::Mutation(Mutation::AcceptLoss { .. } | Mutation::ReportUnrecorded { .. }) => 15,
             Self::Mutation(Mutation::RecoverVolume { .. } | Mutation::SetOffsiteWithin { .. }) => {
                 15

@@ -11,7 +11,7 @@
 use super::kv::{Kv, KvError, MemoryKv, Pair, RowKey, after, prefix_end};
 use super::push_log::{self, PushEntry};
 use super::row::{Key, Table, array_at, decode, number_at};
-use super::{ApplyCommandError, State, retention, tombstones};
+use super::{ApplyCommandError, State, retention, tombstones, witnessed};
 use crate::placement;
 use qsfs_types::api::{
     Applied, Head, Intent, MetadError, Mutation, RESTORED_GRACE_MS, ShardReport, Volume,
@@ -129,6 +129,8 @@ pub(super) fn commit<K: Kv>(
     for record in records {
         super::forks::note_committed(state, record)?;
     }
+    let shards = records.iter().flat_map(|record| &record.shards);
+    witnessed::count_store(state, shards.map(|shard| shard.backend))?;
     push_log::append(state, id, entry)?;
     state.forget_tail_before(id, epoch)?;
     if let Some(head) = head {
@@ -390,6 +392,7 @@ fn exchange<K: Kv>(
     new.version = current + 1;
     state.forget_accepted_loss(&old)?;
     state.replace(&old, &new)?;
+    witnessed::count_store(state, new.shards.iter().map(|shard| shard.backend))?;
     let due_ms = now_ms.saturating_add(state.settings()?.tombstone_grace_ms);
     delete_shards(state, &old, due_ms)?;
     Ok(Applied::Version(new.version))
@@ -446,6 +449,7 @@ pub(super) fn swap<K: Kv>(
     }
     state.forget_accepted_loss(&old)?;
     state.replace(&old, &new)?;
+    witnessed::count_store(state, [*to])?;
     if from != to {
         let due_ms = now_ms.saturating_add(state.settings()?.tombstone_grace_ms);
         tombstones::add_tombstone(state, &new, [(*from, *shard)], due_ms)?;
