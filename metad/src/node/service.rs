@@ -164,8 +164,26 @@ impl Service {
     }
 }
 
-/// Backends that may take a new shard, with their free space.
+/// Backends that may take a new shard of contents, with the room that they have besides the reserve for names.
 pub(super) fn candidates(
+    consensus: &Consensus,
+    memory: &LeaderMemory,
+) -> Result<Vec<SizedBackend>, KvError> {
+    let mut all = candidates_with_reserve(consensus, memory)?;
+    memory.with_term(|term| {
+        for one in &mut all {
+            if let Some(backend) = term.index.sites().backend(one.backend) {
+                one.free_bytes = one
+                    .free_bytes
+                    .saturating_sub(term.index.names_reserve_bytes(backend));
+            }
+        }
+    });
+    Ok(all)
+}
+
+/// Backends that may take a new shard, with all their free space.
+fn candidates_with_reserve(
     consensus: &Consensus,
     memory: &LeaderMemory,
 ) -> Result<Vec<SizedBackend>, KvError> {
@@ -442,16 +460,22 @@ impl MetadService for Service {
         shard_bytes: u64,
     ) -> Result<PlacementAnswer, CallError> {
         let volume = self.require_volume(volume)?;
-        let candidates =
-            candidates(&self.consensus, &self.memory).map_err(|error| unreadable_state(&error))?;
-        let placed = place(
-            &volume.policy,
-            volume.policy.geometry,
-            shard_bytes,
-            &candidates,
-            &[],
-        )
-        .map_err(|unplaceable| MetadError::PolicyUnmet(unplaceable.missing))?;
+        let place_on = |candidates: Result<Vec<SizedBackend>, KvError>| {
+            let candidates = candidates.map_err(|error| unreadable_state(&error))?;
+            Ok::<_, CallError>(place(
+                &volume.policy,
+                volume.policy.geometry,
+                shard_bytes,
+                &candidates,
+                &[],
+            ))
+        };
+        let placed = match place_on(candidates(&self.consensus, &self.memory))? {
+            Ok(placed) => placed,
+            // This may be a journal, or data that was acknowledged, and that all later journals wait for.
+            Err(_) => place_on(candidates_with_reserve(&self.consensus, &self.memory))?
+                .map_err(|unplaceable| MetadError::PolicyUnmet(unplaceable.missing))?,
+        };
         Ok(PlacementAnswer {
             backends: placed.backends,
             full_policy: placed.full_policy,

@@ -6,6 +6,7 @@ pub use crate::plan::names::{has_outdated_geometry, names_without_margin, wider_
 pub use crate::plan::needed_copies::volume_that_needs;
 pub use crate::plan::offers::{lost_records, rebuild_for_offer};
 pub use crate::plan::offsite::offsite_status;
+pub use crate::plan::room_shortage::{note_wanted_room, note_writer_report};
 pub use crate::plan::safe_state::{rollback_confirmations, safe_state, safe_state_updates};
 pub use crate::state::authority::NewAuthority;
 pub use crate::state::choices::{Choice, ChoiceDigest, VolumeChoice, duration_argument};

@@ -17,7 +17,7 @@
 //! - a shard only moves if the record then survives strictly more, or to empty a draining backend. So re-silvering
 //!   comes to an end. The moves of [`rebalance`] wait for that end, and never reduce what a record survives;
 //! - a record loses a shard only if it is a stopgap whose space is needed for new data, and `k` shards stay readable;
-//! - no deletion takes away a state that would survive a loss, unless its backend is about to refuse writes.
+//! - no deletion takes away a state that would survive a loss, unless a write fails without its room.
 
 pub mod assess;
 pub mod deleting_bytes;
@@ -28,11 +28,13 @@ pub mod free_space;
 pub mod index;
 pub(crate) mod limit_shortage;
 pub(crate) mod names;
+mod names_reserve;
 pub(crate) mod needed_copies;
 pub(crate) mod offers;
 pub(crate) mod offsite;
 pub mod rebalance;
 pub mod rebuild;
+pub(crate) mod room_shortage;
 pub(crate) mod safe_state;
 mod shared_disks;
 mod stopgaps;

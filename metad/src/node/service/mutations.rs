@@ -257,8 +257,7 @@ impl Service {
         let report = self.take_report(&mut mutation);
         let keep_report = || {
             if let Some((volume, writer)) = report {
-                self.memory
-                    .with_term(|term| term.writers.insert(volume, writer));
+                self.keep_report(volume, writer);
             }
         };
         if self.renew_in_memory(name, &mutation).await? {
@@ -463,8 +462,23 @@ impl Service {
         })
     }
 
-    /// Takes the writer's report out of a lease renewal. It is for the status only: it stays in the leader's memory and
-    /// out of the log.
+    fn keep_report(&self, volume: VolumeId, writer: WriterReport) {
+        let wants_room = self.memory.with_term(|term| {
+            let wants_room = qsfs_metad_state::internal::note_writer_report(
+                &mut term.index,
+                volume,
+                &writer.report,
+                writer.at_ms,
+            );
+            term.writers.insert(volume, writer);
+            wants_room
+        });
+        if wants_room == Some(true) {
+            self.memory.replan();
+        }
+    }
+
+    /// Takes the writer's report out of a lease renewal. It stays in the leader's memory and out of the log.
     fn take_report(&self, mutation: &mut Mutation) -> Option<(VolumeId, WriterReport)> {
         match mutation {
             Mutation::RenewLease {

@@ -10,14 +10,15 @@
 //! A shard is not deleted where a rebuild is writing it again. When the rebuild ends, either its swap cancels the
 //! deletion or the shard is deleted after all.
 //!
-//! Shards that are still needed (`needed_copies`) stay in the queue, and a cursor passes over them. Only a backend
-//! or a volume that is about to refuse writes deletes them, the least needed first.
+//! Shards that are still needed (`needed_copies`) stay in the queue, and a cursor passes over them. They give way only
+//! to a write that needs their room (`room_shortage`, `limit_shortage`), the least needed first.
 
 use super::facts::{Facts, RecordName};
 use super::free_space::{COMPACTION_MS, is_short, margin_bytes};
 use super::index::{Index, PAGE};
 use super::limit_shortage::LimitShortage;
-use super::needed_copies::{CopyNeed, need_for};
+use super::needed_copies::{CopyNeed, KeptBytes, need_for};
+use super::room_shortage::{self, Portion, QueueBytes, RoomOnBackends};
 use super::{Decision, Limits, Plan, UPGRADE_CHECK_MS, safe_state, take_back};
 use crate::placement::stored_shard_bytes;
 use crate::state::State;
@@ -32,6 +33,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// After a change, needed shards are examined again when this time has passed for each of them.
 const PAUSE_PER_SHARD_MS: u64 = 10;
+
+/// Shortest time between two portions of needed copies that give way.
+const PORTION_PAUSE_MS: u64 = 500;
 
 /// Shortest grace of a tombstone, unless the cluster's grace is shorter. This leaves time for running reads to finish,
 /// and for followers to load the new head, for which they poll every 3 seconds.
@@ -76,6 +80,7 @@ fn is_any_limit_near<K: Kv>(state: &State<K>, index: &Index) -> Result<bool, KvE
 fn measure_shortages<K: Kv>(
     state: &State<K>,
     index: &mut Index,
+    wanted: &BTreeMap<VolumeId, u64>,
     now_ms: u64,
 ) -> Result<(), KvError> {
     let mut known = std::mem::take(&mut index.shortages);
@@ -85,9 +90,10 @@ fn measure_shortages<K: Kv>(
         .filter(|volume| index.exposure.has(volume.id))
     {
         let mut shortage = known.remove(&volume.id).unwrap_or_default();
+        let wanted_bytes = wanted.get(&volume.id).copied().unwrap_or(0);
         if state
             .volume_storage(volume.id)?
-            .is_some_and(|storage| shortage.measure(volume, storage, now_ms))
+            .is_some_and(|storage| shortage.measure(volume, storage, wanted_bytes, now_ms))
         {
             shortages.insert(volume.id, shortage);
         }
@@ -102,11 +108,15 @@ pub(super) struct QueueCursor {
     /// The last needed shard, with its due time.
     after: Option<(Place, u64)>,
     passed: u64,
-    passed_bytes: u64,
+    passed_bytes: KeptBytes,
     /// The bytes that were passed when the cursor last came to a halt.
     pub(super) needed_bytes: u64,
-    /// The greatest need that gives way, while the backend is about to refuse writes.
-    gives_way: Option<CopyNeed>,
+    /// Whether the backend was nearly full at the last pass, so that dispensable shards give way.
+    is_nearly_full: bool,
+    /// What is left of the needed copies that give way in this pass.
+    portion: Option<Portion>,
+    /// Until when a shard that was passed is too young to be deleted.
+    young_until_ms: u64,
     /// The count of changes and the log time when the cursor left the front.
     begun_with: (u64, u64),
     /// When the cursor left the front, or last passed a whole page.
@@ -114,19 +124,22 @@ pub(super) struct QueueCursor {
 }
 
 impl QueueCursor {
-    const fn rewind(&mut self) {
+    fn rewind(&mut self) {
         self.after = None;
         self.passed = 0;
-        self.passed_bytes = 0;
+        self.passed_bytes = KeptBytes::default();
     }
 }
 
 /// What becomes of one entry of a queue in this plan.
+#[derive(Clone, Copy)]
 enum QueueStep {
     /// These bytes will soon be free.
     Frees(u64),
+    /// These bytes will soon be free, although they were needed.
+    GivesWay(u64),
     /// These bytes are needed.
-    Kept(u64),
+    Kept(CopyNeed, u64),
     /// This entry and all later ones can wait.
     Stop,
 }
@@ -143,6 +156,9 @@ struct DeletionRound<'a, K> {
     may_wait: bool,
     /// Whether a queue has entries that may be due, and that this round has not reached.
     has_more: bool,
+    /// The plaintext bytes for which writers wait.
+    wanted: BTreeMap<VolumeId, u64>,
+    queues: BTreeMap<BackendId, QueueBytes>,
     /// The shard and the target of each rebuild that runs or was just planned.
     rebuilding: BTreeMap<RecordName, (u32, BackendId)>,
     /// The volumes whose safe state this round has asked for.
@@ -181,12 +197,15 @@ pub(super) fn plan<K: Kv>(
             && facts.connected(backend.agent)
     });
     let reachable: Vec<_> = reachable.cloned().collect();
-    measure_shortages(state, index, now_ms)?;
+    let wanted = room_shortage::wanted_bytes(state, index, now_ms)?;
+    measure_shortages(state, index, &wanted, now_ms)?;
     let mut round = DeletionRound {
         log_time_ms: state.log_time_ms()?.max(now_ms),
         may_wait: index.backends().any(|backend| may_rest(backend, facts))
             && !is_any_limit_near(state, index)?,
         has_more: false,
+        wanted,
+        queues: BTreeMap::new(),
         state,
         index,
         facts,
@@ -198,12 +217,19 @@ pub(super) fn plan<K: Kv>(
         to_order: Vec::new(),
         to_order_early: Vec::new(),
     };
+    // A portion must not wait for a backend that has gone away, because the write will be over when it returns.
+    for (id, cursor) in &mut round.index.cursors {
+        if reachable.iter().all(|backend| backend.id != *id) {
+            cursor.portion = None;
+        }
+    }
     for backend in &reachable {
         let mut cursor = round.index.cursors.remove(&backend.id).unwrap_or_default();
         round.advance(backend, &mut cursor)?;
         round.index.cursors.insert(backend.id, cursor);
     }
     round.give_way_to_limits();
+    round.give_way_to_writes()?;
     if !round.to_order.is_empty() {
         round
             .plan
@@ -234,71 +260,149 @@ impl<K: Kv> DeletionRound<'_, K> {
         Ok(())
     }
 
-    /// Works through the next entries of the queue of a backend.
-    fn advance(&mut self, backend: &Backend, cursor: &mut QueueCursor) -> Result<(), KvError> {
-        self.rewind_if_due(cursor)?;
-        // Bytes that still have to be freed early, besides those of the deletions chosen so far.
-        let mut missing_bytes = self.facts.missing_bytes(backend, self.now_ms);
+    /// Returns the bytes that a backend must free early, and whether it is nearly full.
+    fn missing_bytes(&self, backend: &Backend) -> (u64, bool) {
+        let missing_bytes = self.facts.missing_bytes(backend, self.now_ms);
         let datafile_bytes = self
             .index
             .volumes()
             .map(|volume| volume.settings.datafile_bytes)
             .max();
-        let margin_bytes = margin_bytes(backend.capacity_bytes, datafile_bytes.unwrap_or(0));
-        if missing_bytes <= margin_bytes {
-            cursor.gives_way = None;
+        let margin_bytes = margin_bytes(backend.capacity_bytes, datafile_bytes.unwrap_or(0))
+            .saturating_sub(self.index.names_reserve_bytes(backend));
+        // A waiting write may want more than even a backend with ample room has.
+        let wanted_bytes = self.wanted.values().copied().max().unwrap_or(0);
+        let reported = self
+            .facts
+            .backends
+            .get(&backend.id)
+            .filter(|reported| reported.healthy);
+        let lacking_bytes = reported.map_or(0, |reported| {
+            wanted_bytes.saturating_sub(self.facts.free_bytes(reported, self.now_ms))
+        });
+        (
+            missing_bytes.max(lacking_bytes),
+            missing_bytes > margin_bytes,
+        )
+    }
+
+    /// Works through the next entries of the queue of a backend.
+    fn advance(&mut self, backend: &Backend, cursor: &mut QueueCursor) -> Result<(), KvError> {
+        // Bytes that still have to be freed early, besides those of the deletions chosen so far.
+        let (mut missing_bytes, is_nearly_full) = self.missing_bytes(backend);
+        if is_nearly_full && !cursor.is_nearly_full {
+            cursor.rewind();
         }
+        cursor.is_nearly_full = is_nearly_full;
+        self.rewind_if_due(cursor)?;
         let page_max =
             self.limits.deletions_per_backend + if cursor.after.is_some() { PAGE } else { 0 };
         let page = self
             .state
             .tombstones_due_after(backend.id, cursor.after, page_max)?;
+        let mut queue = QueueBytes {
+            freeing_bytes: 0,
+            kept: cursor.passed_bytes,
+        };
         let mut others = 0;
         for &(place, due_ms) in &page {
-            let gives_way = cursor.gives_way.filter(|_| missing_bytes > margin_bytes);
-            match self.step(backend, (place, due_ms), missing_bytes > 0, gives_way)? {
-                QueueStep::Kept(bytes) if others == 0 => {
-                    cursor.after = Some((place, due_ms));
-                    cursor.passed += 1;
-                    cursor.passed_bytes += bytes;
+            let gives_way = cursor.portion.map(|portion| portion.need);
+            let gives_way = gives_way.or(is_nearly_full.then_some(CopyNeed::Dispensable));
+            let is_short = missing_bytes > 0 || cursor.portion.is_some();
+            let step = self.step(backend, (place, due_ms), is_short, gives_way)?;
+            match step {
+                QueueStep::Kept(need, bytes) => {
+                    queue.kept.add(need, bytes);
+                    if due_ms > self.log_time_ms && need < CopyNeed::Always {
+                        let until_ms =
+                            too_young_until(due_ms, self.index, self.facts, self.log_time_ms);
+                        cursor.young_until_ms = cursor.young_until_ms.max(until_ms.unwrap_or(0));
+                    }
+                    if others == 0 {
+                        cursor.after = Some((place, due_ms));
+                        cursor.passed += 1;
+                        cursor.passed_bytes = queue.kept;
+                    }
                 }
-                QueueStep::Kept(_) => {}
-                QueueStep::Frees(bytes) => {
+                QueueStep::Frees(bytes) | QueueStep::GivesWay(bytes) => {
                     missing_bytes = missing_bytes.saturating_sub(bytes);
+                    queue.freeing_bytes += bytes;
                     self.count_against_limit(place, bytes);
                     others += 1;
                 }
                 QueueStep::Stop => others = usize::MAX,
             }
+            if let QueueStep::GivesWay(bytes) = step {
+                cursor.portion =
+                    cursor
+                        .portion
+                        .filter(|portion| portion.bytes > bytes)
+                        .map(|portion| Portion {
+                            bytes: portion.bytes - bytes,
+                            ..portion
+                        });
+            }
             if others >= self.limits.deletions_per_backend {
                 break;
             }
         }
-        self.has_more |= others != usize::MAX
+        self.queues.insert(backend.id, queue);
+        let has_more = others != usize::MAX
             && (page.len() == page_max || others >= self.limits.deletions_per_backend);
+        self.has_more |= has_more;
+        if !has_more {
+            cursor.portion = None;
+        }
         if others == 0 && page.len() == page_max {
             cursor.moved_ms = self.now_ms;
             self.plan.wake_at(self.now_ms);
             return Ok(());
         }
-        cursor.needed_bytes = cursor.passed_bytes;
-        if page.len() < page_max
-            && others < self.limits.deletions_per_backend
-            && missing_bytes > margin_bytes
-            && cursor.passed > 0
-        {
-            self.give_way(cursor);
-        }
+        cursor.needed_bytes = cursor.passed_bytes.up_to(CopyNeed::Always);
         Ok(())
     }
 
-    /// Begins another pass over a queue whose other entries do not free enough.
-    fn give_way(&mut self, cursor: &mut QueueCursor) {
-        if let Some(next) = cursor.gives_way.unwrap_or_default().next_to_give_way() {
-            cursor.gives_way = Some(next);
-            cursor.rewind();
-            self.plan.wake_at(self.now_ms);
+    /// Begins another pass over the queues whose needed copies take the room that a write needs.
+    fn give_way_to_writes(&mut self) -> Result<(), KvError> {
+        let can_give_way = |queue: &QueueBytes| queue.kept.least_need().is_some();
+        // Until all queues are examined, nobody knows how much room returns anyway.
+        if self.has_more || !self.queues.values().any(can_give_way) {
+            return Ok(());
         }
+        let room = RoomOnBackends::measure(
+            self.state,
+            (self.index, self.facts),
+            &self.queues,
+            self.now_ms,
+        )?;
+        let portions = room.portions(self.state, &self.wanted)?;
+        if portions.is_empty() {
+            if self
+                .facts
+                .freed
+                .values()
+                .any(|freed| freed.is_estimated(self.now_ms))
+            {
+                // The room that the last deletions should have made may never show.
+                self.plan.wake_at(self.now_ms + COMPACTION_MS);
+            }
+            return Ok(());
+        }
+        let cursors = portions.keys().filter_map(|id| self.index.cursors.get(id));
+        let due_ms = cursors.fold(self.index.next_portion_ms, |due_ms, cursor| {
+            due_ms.max(cursor.young_until_ms)
+        });
+        self.plan.wake_at(due_ms.max(self.now_ms));
+        if due_ms > self.now_ms {
+            return Ok(());
+        }
+        self.index.next_portion_ms = self.now_ms + PORTION_PAUSE_MS;
+        for (backend, portion) in portions {
+            let cursor = self.index.cursors.entry(backend).or_default();
+            cursor.rewind();
+            cursor.portion = Some(portion);
+        }
+        Ok(())
     }
 
     /// Begins another pass over all queues, if their other entries do not free enough of a storage limit.
@@ -376,7 +480,7 @@ impl<K: Kv> DeletionRound<'_, K> {
         }
         let need = need_for(self.state, self.index, &place, &tombstone)?;
         if need > gives_way.max(for_limit).unwrap_or_default() {
-            return Ok(QueueStep::Kept(bytes));
+            return Ok(QueueStep::Kept(need, bytes));
         }
         if is_early {
             if let Some(until_ms) =
@@ -400,18 +504,21 @@ impl<K: Kv> DeletionRound<'_, K> {
         };
         if list.len() < ORDER_PLACES_MAX {
             list.push(place);
-            if need > CopyNeed::SavesUpload {
+            if need > CopyNeed::Dispensable {
                 self.note_lost_copy(place, &tombstone, need);
             }
         }
-        Ok(QueueStep::Frees(bytes))
+        Ok(match need {
+            CopyNeed::None => QueueStep::Frees(bytes),
+            _ => QueueStep::GivesWay(bytes),
+        })
     }
 
     fn note_lost_copy(&mut self, place: Place, tombstone: &Tombstone, need: CopyNeed) {
         self.index
             .copies_deleted_on
             .insert(place.volume, place.backend);
-        if need == CopyNeed::SafeState
+        if need >= CopyNeed::SafeState
             && let Some(found) = self.index.found_states.get_mut(&place.volume)
         {
             found.valid_until_ms = 0;
@@ -432,7 +539,10 @@ impl<K: Kv> DeletionRound<'_, K> {
     /// Orders the job for a former copy, if repairs leave room for it.
     fn take_back(&mut self, backend: &Backend, job: RebuildJob) -> Result<QueueStep, KvError> {
         if self.state.repair_controls()?.heal_paused_ms.is_some() {
-            return Ok(QueueStep::Kept(stored_shard_bytes(&job.record)));
+            return Ok(QueueStep::Kept(
+                CopyNeed::Always,
+                stored_shard_bytes(&job.record),
+            ));
         }
         let name = (job.record.volume, job.record.datafile);
         let here = self.rebuilding.values().filter(|(_, to)| *to == backend.id);

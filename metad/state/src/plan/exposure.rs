@@ -180,6 +180,8 @@ pub(super) struct ExposedRecords {
     /// Even with the damaged shards of contents. A takeover goes back only for these, because a bad sector in an old
     /// photo must not cost all later ones.
     pub(super) regardless_of_damage: RecordSet,
+    /// The journals and checkpoints among `possibly`.
+    pub(super) names: RecordSet,
 }
 
 /// The exposed records of all volumes.
@@ -246,6 +248,9 @@ impl Exposure {
                 .entry(loss)
                 .or_default();
             exposed.possibly.insert(name);
+            if record.stream == Stream::Meta {
+                exposed.names.insert(name);
+            }
             if is_certain {
                 exposed.certainly.insert(name);
             }
@@ -259,6 +264,7 @@ impl Exposure {
         if let Some(losses) = self.volumes.get_mut(&name.0) {
             losses.retain(|_, exposed| {
                 exposed.possibly.remove(name);
+                exposed.names.remove(name);
                 exposed.certainly.remove(name);
                 exposed.regardless_of_damage.remove(name);
                 !exposed.possibly.is_empty()

@@ -34,6 +34,11 @@ pub struct FreedSpace {
 }
 
 impl FreedSpace {
+    /// Whether the free space is still estimated, because reports may not show the deletions.
+    pub(super) const fn is_estimated(&self, now_ms: u64) -> bool {
+        now_ms < self.since_ms + COMPACTION_MS
+    }
+
     /// Stores that the backend has sent a report.
     pub(super) fn reported(&mut self) {
         self.unreported_bytes = 0;
@@ -45,8 +50,8 @@ fn least_free_bytes(capacity_bytes: u64) -> u64 {
     (capacity_bytes / 100 * SHORT_BELOW_PERCENT).max(SHORT_BELOW_BYTES)
 }
 
-/// Returns how many bytes a backend that is short of space may lack before it is about to refuse writes. That point is
-/// above the reserve that mounts leave free, and not below 2 %, where the status calls a backend full.
+/// Returns how many bytes a backend that is short of space may lack before it is nearly full. That point is above the
+/// reserve that mounts leave free, and not below 2 %, where the status calls a backend full.
 pub(super) fn margin_bytes(capacity_bytes: u64, datafile_bytes: u64) -> u64 {
     let reserve_bytes = (SHORT_BELOW_BYTES + 2 * datafile_bytes).min(capacity_bytes / 8);
     least_free_bytes(capacity_bytes).saturating_sub(reserve_bytes.max(capacity_bytes / 50))
@@ -89,14 +94,18 @@ impl Facts {
         let Some(reported) = reported.filter(|facts| is_short(backend, facts)) else {
             return 0;
         };
-        let freed = self.freed.get(&backend.id);
-        let free_bytes = match freed.filter(|freed| now_ms < freed.since_ms + COMPACTION_MS) {
+        least_free_bytes(backend.capacity_bytes).saturating_sub(self.free_bytes(reported, now_ms))
+    }
+
+    /// The free bytes of a backend, with the deletions that its report may not show yet.
+    pub(super) fn free_bytes(&self, reported: &BackendFacts, now_ms: u64) -> u64 {
+        let freed = self.freed.get(&reported.backend);
+        match freed.filter(|freed| freed.is_estimated(now_ms)) {
             None => reported.free_bytes,
             Some(freed) => {
                 let compacted = freed.total_bytes.saturating_sub(reported.used_bytes);
                 reported.free_bytes.max(compacted) + freed.unreported_bytes
             }
-        };
-        least_free_bytes(backend.capacity_bytes).saturating_sub(free_bytes)
+        }
     }
 }

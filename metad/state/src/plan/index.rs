@@ -10,6 +10,8 @@ use super::exposure::{Exposure, NamedLoss};
 use super::facts::RecordName;
 use super::limit_shortage::LimitShortage;
 use super::names::NameMargins;
+use super::names_reserve::NamesReserve;
+use super::room_shortage::WantedRoom;
 use super::safe_state::FoundStates;
 use super::waiting::BlockReason;
 use crate::placement::SiteMap;
@@ -255,12 +257,17 @@ pub struct Index {
     round: Option<Round>,
     pub(super) exposure: Exposure,
     pub(super) margins: NameMargins,
+    names_reserve: NamesReserve,
     /// The records below their policy that only retained states have.
     pub(super) held_below_policy: BTreeMap<VolumeId, RecordSet>,
     pub(super) found_states: BTreeMap<VolumeId, FoundStates>,
     pub(super) cursors: BTreeMap<BackendId, QueueCursor>,
     /// The volumes that are about to reach their storage limit, and may have needed shards.
     pub(super) shortages: BTreeMap<VolumeId, LimitShortage>,
+    /// The volumes whose writers wait for room.
+    pub(super) wanted: BTreeMap<VolumeId, WantedRoom>,
+    /// No further needed copies give way before this time.
+    pub(super) next_portion_ms: u64,
     /// For each volume that is not safe yet, a backend on which needed copies were chosen for deletion.
     pub(super) copies_deleted_on: BTreeMap<VolumeId, BackendId>,
     /// The number of changes that were noted.
@@ -346,6 +353,7 @@ impl Index {
         } else if let Some(round) = self.round.take() {
             self.round = self.advance_round(state, round)?;
         }
+        self.names_reserve.count(&self.volumes);
         Ok(!self.is_complete())
     }
 
@@ -410,6 +418,9 @@ impl Index {
             .map(|v| (v.id, v))
             .collect();
         let known = std::mem::replace(&mut self.volumes, volumes);
+        let were_removed = known.keys().any(|id| !self.volumes.contains_key(id));
+        self.names_reserve
+            .follow_volumes(&self.volumes, were_removed);
         for (volume, before) in known {
             if let Some(now) = self.volumes.get(&volume) {
                 if (now.policy, now.epoch) != (before.policy, before.epoch) {
@@ -436,6 +447,7 @@ impl Index {
             self.exposure.remove_volume(volume);
             self.margins.remove_volume(volume);
             self.found_states.remove(&volume);
+            self.wanted.remove(&volume);
         }
         Ok(())
     }
@@ -518,6 +530,7 @@ impl Index {
         }
         self.set(name, Some(one));
         self.margins.add(record, policy, &self.sites);
+        self.names_reserve.add(record);
         if one.needs_work() {
             if record.stream == Stream::Meta && state.is_present(record)? {
                 self.journals.insert(name);
@@ -546,6 +559,7 @@ impl Index {
     fn set(&mut self, name: RecordName, new: Option<Assessment>) {
         self.exposure.remove(name);
         self.margins.remove(name);
+        self.names_reserve.remove(name);
         if let Some(held) = self.held_below_policy.get_mut(&name.0) {
             held.remove(name);
         }
@@ -620,6 +634,17 @@ impl Index {
     /// All backends with their locations and nodes.
     pub fn sites(&self) -> &SiteMap {
         &self.sites
+    }
+
+    /// The bytes that contents leave free on a backend, for journals and checkpoints.
+    #[doc(hidden)]
+    pub fn names_reserve_bytes(&self, backend: &Backend) -> u64 {
+        self.names_reserve.bytes(backend.capacity_bytes)
+    }
+
+    /// Whether a record that needs work is a journal or checkpoint of the present.
+    pub(super) fn is_present_journal(&self, name: RecordName) -> bool {
+        self.journals.contains(name)
     }
 
     /// The cluster settings.
@@ -723,6 +748,18 @@ impl Index {
             self.assessment(*name)
                 .is_some_and(|one| one.misplaced && !one.unreadable)
         })
+    }
+
+    /// The first datafile of a volume's present that can be read, may not survive a loss, and whose repair is blocked.
+    pub(super) fn first_blocked_of(&self, volume: VolumeId) -> Option<DatafileId> {
+        let exposed = self
+            .exposure
+            .of(volume)
+            .flat_map(|(_, exposed)| exposed.possibly.iter().take(REASONS_MAX));
+        let mut blocked = exposed.filter(|name| self.blocked.contains(*name));
+        let (_, datafile) =
+            blocked.find(|name| self.assessment(*name).is_some_and(|one| !one.unreadable))?;
+        Some(datafile)
     }
 
     pub(crate) fn first_blocked(&self) -> Option<(&KnownReason, usize)> {

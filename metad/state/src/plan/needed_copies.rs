@@ -10,34 +10,63 @@ use super::safe_state::found_states;
 use crate::state::State;
 use crate::state::kv::{Kv, KvError};
 use crate::state::tombstones::{Place, Tombstone};
-use qsfs_zstor::id::{BackendId, VolumeName};
+use qsfs_zstor::id::{BackendId, Stream, VolumeName};
 use qsfs_zstor::record::ShardState;
 
-/// Why a shard with a tombstone is kept. A full disk deletes in this order.
+/// Why a shard with a tombstone is kept. Shards give way in this order.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum CopyNeed {
     #[default]
     None,
-    /// No loss needs it, but its record is being repaired, which may take it back.
-    SavesUpload,
-    /// Its datafile was released, and may belong to a state that survives more than the present.
+    /// No loss needs it, so a nearly full disk deletes it. Its record is being repaired, which may take it back. Or it
+    /// has the names of a state that is not safe, and the names of the present survive the same losses.
+    Dispensable,
+    /// Its contents were released, and may belong to a state that survives more than the present.
     EarlierState,
-    /// Its datafile belongs to the safe state or to the present.
+    /// Its contents were released, and belong to the safe state.
     SafeState,
-    /// A repair is about to take it back. Deleting it would only make room for the same bytes. The only version that
-    /// a set-aside state has of a datafile is kept as firmly, and so is what stranded data builds on.
+    /// It has the names of the safe state, or it belongs to the present or to the losing side of a takeover.
+    LastResort,
+    /// It has names that a loss would spare, and the names of the present would not survive that loss. All files depend
+    /// on these few bytes. Or a repair is about to take it back, so that deleting it would only make room for the same
+    /// bytes. The only version that a set-aside state has of a datafile is kept as firmly, and so is what stranded data
+    /// builds on.
     Always,
 }
 
 impl CopyNeed {
+    /// The needs that can give way, the least first.
+    const GIVING_WAY: [Self; 4] = [
+        Self::Dispensable,
+        Self::EarlierState,
+        Self::SafeState,
+        Self::LastResort,
+    ];
+
     /// The need that gives way if those up to this one do not free enough.
-    pub(super) const fn next_to_give_way(self) -> Option<Self> {
-        match self {
-            Self::None => Some(Self::SavesUpload),
-            Self::SavesUpload => Some(Self::EarlierState),
-            Self::EarlierState => Some(Self::SafeState),
-            Self::SafeState | Self::Always => None,
-        }
+    pub(super) fn next_to_give_way(self) -> Option<Self> {
+        Self::GIVING_WAY.into_iter().find(|need| *need > self)
+    }
+}
+
+/// The bytes of kept shards, by their need.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct KeptBytes([u64; CopyNeed::Always as usize + 1]);
+
+impl KeptBytes {
+    pub(super) const fn add(&mut self, need: CopyNeed, bytes: u64) {
+        self.0[need as usize] += bytes;
+    }
+
+    pub(super) fn up_to(&self, most: CopyNeed) -> u64 {
+        self.0[..=most as usize].iter().sum()
+    }
+
+    /// The least need among the shards that can give way.
+    pub(super) fn least_need(&self) -> Option<CopyNeed> {
+        CopyNeed::GIVING_WAY
+            .into_iter()
+            .find(|need| self.up_to(*need) > 0)
     }
 }
 
@@ -102,23 +131,28 @@ pub(super) fn need_for<K: Kv>(
         |loss: &NamedLoss| !loss.hits(backend) && kept.are_readable_after(loss, |_| true);
     let Some(record) = state.record(place.volume, place.datafile)? else {
         if state.may_complete_fork(tombstone)? {
-            return Ok(CopyNeed::SafeState);
+            return Ok(CopyNeed::LastResort);
         }
         let found = index.found_states.get(&volume.id);
-        return Ok(
-            match index
+        let spared = Vec::from_iter(
+            index
                 .exposure
                 .of(volume.id)
-                .any(|(loss, _)| helps_after(loss))
-            {
-                true if found.is_some_and(|found| found.has_passed(name, index)) => CopyNeed::None,
-                true if found.is_some_and(|found| found.needed.contains(name)) => {
-                    CopyNeed::SafeState
-                }
-                true => CopyNeed::EarlierState,
-                false => CopyNeed::None,
-            },
+                .filter(|(loss, _)| helps_after(loss)),
         );
+        if spared.is_empty() || found.is_some_and(|found| found.has_passed(name, index)) {
+            return Ok(CopyNeed::None);
+        }
+        let is_of_safe_state = found.is_some_and(|found| found.needed.contains(name));
+        return Ok(match (tombstone.record.stream, is_of_safe_state) {
+            (Stream::Data, false) => CopyNeed::EarlierState,
+            (Stream::Data, true) => CopyNeed::SafeState,
+            (Stream::Meta, _) if spared.iter().any(|(_, exposed)| !exposed.names.is_empty()) => {
+                CopyNeed::Always
+            }
+            (Stream::Meta, false) => CopyNeed::Dispensable,
+            (Stream::Meta, true) => CopyNeed::LastResort,
+        });
     };
     if tombstone.record.epoch < record.epoch && state.set_aside_state(volume.id)?.is_some() {
         return Ok(CopyNeed::Always);
@@ -128,7 +162,7 @@ pub(super) fn need_for<K: Kv>(
     losses.retain(|loss| !loss.hits(backend) && !current.survive(loss, &volume.policy, answers));
     if record.salt != place.salt {
         return Ok(if losses.iter().any(helps_after) {
-            CopyNeed::SafeState
+            CopyNeed::LastResort
         } else {
             CopyNeed::None
         });
@@ -147,9 +181,9 @@ pub(super) fn need_for<K: Kv>(
             .any(|loss| successor.is_none_or(|successor| loss.hits(successor)))
         {
             true if index.is_queued(name) => CopyNeed::Always,
-            true => CopyNeed::SafeState,
+            true => CopyNeed::LastResort,
             false if !index.is_healthy(name) && successor.is_some_and(answers) => {
-                CopyNeed::SavesUpload
+                CopyNeed::Dispensable
             }
             false => CopyNeed::None,
         },

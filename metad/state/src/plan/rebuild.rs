@@ -22,7 +22,7 @@ use crate::placement;
 use crate::state::State;
 use crate::state::kv::{Kv, KvError};
 use crate::state::tombstones::Tombstone;
-use qsfs_types::api::{Intent, Mutation, RebuildJob, Verdict};
+use qsfs_types::api::{Backend, Intent, Mutation, RebuildJob, Verdict};
 use qsfs_zstor::id::BackendId;
 use qsfs_zstor::internal::{SizedBackend, repair};
 use qsfs_zstor::placement::{Moves, Survival, Unplaceable};
@@ -30,7 +30,7 @@ use qsfs_zstor::policy::Policy;
 use qsfs_zstor::record::{EncodingRecord, ShardState};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Free space that must remain on a backend besides the shard, for headers and journals.
+/// Free space that must remain on a backend besides a shard of contents and the reserve for names.
 pub const ROOM_BYTES: u64 = 4 << 20;
 
 /// Failed attempts after which a record with too few readable shards is set aside, so that it does not hold up others.
@@ -328,7 +328,7 @@ fn choose_job(
         let chosen = choose_backend_for_rebuilt_shard(health, &stays, &moves, safe_moves);
         (chosen, moves.is_ok_and(|moves| moves.full_policy))
     };
-    let mut candidates = targets.candidates(&stays);
+    let mut candidates = targets.candidates(record, &stays);
     let (mut chosen, restores_policy) = choose(&candidates);
     // A stopgap that moved to a full backend would be given back, rebuilt and moved again without end.
     let is_lost = |id: &BackendId| index.sites().backend(*id).is_some_and(stopgaps::is_lost);
@@ -356,7 +356,7 @@ fn choose_job(
         (policy, record),
         former,
         &stays,
-        &targets.candidates(&stays),
+        &targets.candidates(record, &stays),
     );
     // A move that gains nothing would be undone by the next move, without end.
     returned.retain(|(to, shard)| {
@@ -566,7 +566,11 @@ impl Targets<'_> {
 
     /// Lists the backends that may keep or get shards. A backend that may only keep its shards is listed without free
     /// space.
-    fn candidates(&self, stays: &[Option<BackendId>]) -> Vec<SizedBackend> {
+    fn candidates(
+        &self,
+        record: &EncodingRecord,
+        stays: &[Option<BackendId>],
+    ) -> Vec<SizedBackend> {
         let keeps = |backend: BackendId| stays.contains(&Some(backend));
         self.index
             .backends()
@@ -574,13 +578,28 @@ impl Targets<'_> {
             .map(|backend| {
                 let reported = self.facts.backends.get(&backend.id);
                 let free_bytes = if self.accepts(backend.id, None) {
-                    reported.map_or(0, |facts| facts.free_bytes.saturating_sub(ROOM_BYTES))
+                    reported.map_or(0, |facts| {
+                        room_for(self.index, record, backend, facts.free_bytes)
+                    })
                 } else {
                     0
                 };
                 self.index.sites().sized(backend, free_bytes)
             })
             .collect()
+    }
+}
+
+/// The part of a backend's free bytes that shards of this record may take. The names of the present may take all.
+pub(super) fn room_for(
+    index: &Index,
+    record: &EncodingRecord,
+    backend: &Backend,
+    free_bytes: u64,
+) -> u64 {
+    match index.is_present_journal((record.volume, record.datafile)) {
+        true => free_bytes,
+        false => free_bytes.saturating_sub(ROOM_BYTES + index.names_reserve_bytes(backend)),
     }
 }
 

@@ -3,13 +3,18 @@
 use super::*;
 use crate::plan::needed_copies::volume_that_needs;
 use crate::plan::offsite::offsite_status;
+use crate::plan::room_shortage::{note_wanted_room, note_writer_report};
 use crate::plan::safe_state::{safe_state, safe_state_updates};
-use qsfs_types::api::{Head, SegmentId, TailLog, TailSegment};
+use qsfs_types::api::{ClientReport, Head, SegmentId, TailLog, TailSegment};
 use qsfs_types::internal::{SafeState, StorageClaim, StorageKind};
 
 const AT_BOTH: [u64; 4] = [1, 5, 3, 7];
 const ONLY_AT_LOC1: [u64; 4] = [1, 5, 2, 6];
 const HOUR_MS: u64 = 3_600_000;
+const CAPACITY_BYTES: u64 = 1 << 40;
+const PERCENT: u64 = CAPACITY_BYTES / 100;
+const AT_LOC2: [u64; 4] = [3, 4, 7, 8];
+const EVERYWHERE: [u64; 8] = [1, 2, 3, 4, 5, 6, 7, 8];
 
 impl World {
     /// Jumps ahead, and then does all that the leader does.
@@ -70,6 +75,45 @@ impl World {
             self.cluster.now_ms,
         )
         .unwrap()
+    }
+
+    /// Commits contents whose shards have this size.
+    fn commit_large(&mut self, datafile: u64, shard_bytes: u64, backends: &[u64]) {
+        let large = EncodingRecord {
+            shard_bytes,
+            ..record(datafile, Stream::Data, backends)
+        };
+        self.mutate(Mutation::CommitDatafiles {
+            volume: VOLUME,
+            epoch: self.epoch,
+            records: vec![large],
+            head: None,
+        });
+    }
+
+    fn leave_free(&mut self, backends: &[u64], free_bytes: u64) {
+        self.used.extend(
+            backends
+                .iter()
+                .map(|id| (BackendId(*id), CAPACITY_BYTES - free_bytes)),
+        );
+        self.index.retry_blocked();
+    }
+
+    /// Lets a write wait for some seconds.
+    fn wait_for_room(&mut self, bytes: u64) {
+        for _ in 0..8 {
+            note_wanted_room(&mut self.index, VOLUME, bytes, self.cluster.now_ms);
+            self.settle(1_000);
+        }
+    }
+
+    fn reports_lost_copy(&self) -> bool {
+        self.cluster
+            .state()
+            .copies_deleted_on(VOLUME)
+            .unwrap()
+            .is_some()
     }
 
     fn advance_retention(&mut self) {
@@ -180,46 +224,166 @@ fn needed_copies_do_not_hold_up_other_deletions() {
     assert_eq!(world.kept_on(3), Vec::from_iter(1..=400));
 }
 
+/// The safe state has the contents 1 and the checkpoint 2. The contents 3 came later and were deleted again. Both take
+/// 2 % of their disks. The present has contents of `new_bytes` a shard that have not reached loc2, and the checkpoint 5.
+fn with_deleted_files(new_bytes: u64, checkpoint_on: &[u64]) -> (World, u64) {
+    let mut world = World::new();
+    world.skip(0);
+    world.commit_large(1, 2 * PERCENT, &AT_BOTH);
+    world.checkpoint(2, &AT_BOTH, []);
+    let old_ms = world.cluster.now_ms;
+    world.skip(HOUR_MS);
+    world.pause_repairs(true);
+    world.commit_large(4, new_bytes, &ONLY_AT_LOC1);
+    world.commit_large(3, 2 * PERCENT, &AT_BOTH);
+    world.checkpoint(5, checkpoint_on, 1..=3);
+    world.skip(2 * HOUR_MS);
+    (world, old_ms)
+}
+
+/// A full second home deleted the names of all its files, although the main home took all writes.
 #[test]
-fn only_a_full_disk_deletes_needed_copies_and_the_safe_state_goes_last() {
-    let (mut world, old_ms) = compacted_at_one_home(2);
-    let percent = (1 << 40) / 100;
-    let large = EncodingRecord {
-        shard_bytes: 2 * percent,
-        ..record(1_002, Stream::Data, &AT_BOTH)
-    };
-    world.mutate(Mutation::CommitDatafiles {
-        volume: VOLUME,
-        epoch: world.epoch,
-        records: vec![large],
-        head: None,
-    });
-    world.checkpoint(1_003, &AT_BOTH, [1_001, 1_002]);
-    let fill = |world: &mut World, used: u64| {
-        world.used.insert(BackendId(3), used * percent);
+fn a_full_home_keeps_its_safe_state_while_others_take_the_writes() {
+    let (mut world, old_ms) = with_deleted_files(20 * PERCENT, &ONLY_AT_LOC1);
+    world.leave_free(&AT_LOC2, 0);
+    world.pause_repairs(false);
+    world.skip(HOUR_MS);
+    world.wait_for_room(PERCENT);
+    world.skip(HOUR_MS);
+    assert_eq!([3, 7].map(|backend| world.kept_on(backend)), [[1, 2, 3]; 2]);
+    assert_eq!(world.safe_state().unwrap().time_ms, Some(old_ms));
+    assert!(!world.reports_lost_copy());
+}
+
+#[test]
+fn needed_copies_give_way_only_to_a_write_that_then_fits_and_the_safe_state_goes_last() {
+    let (mut world, old_ms) = with_deleted_files(100, &AT_BOTH);
+    world.leave_free(&EVERYWHERE, 0);
+    let mut want = |percent: u64| {
+        world.wait_for_room(percent * PERCENT);
         world.skip(HOUR_MS);
-        let reported = world.cluster.state().copies_deleted_on(VOLUME).unwrap();
         (
             world.kept_on(3),
-            reported,
+            world.reports_lost_copy(),
             world.safe_state().unwrap().time_ms,
         )
     };
     assert_eq!(
-        fill(&mut world, 97),
-        (vec![1, 2, 1_002], None, Some(old_ms))
+        want(0),
+        (vec![1, 2, 3], false, Some(old_ms)),
+        "nobody writes"
     );
     assert_eq!(
-        fill(&mut world, 99),
-        (vec![1, 2], Some(BackendId(3)), Some(old_ms))
+        want(50),
+        (vec![1, 2, 3], false, Some(old_ms)),
+        "it fails anyway"
     );
-    assert_eq!(fill(&mut world, 99), (vec![], Some(BackendId(3)), None));
+    assert_eq!(want(1), (vec![1, 2], true, Some(old_ms)));
+    assert_eq!(want(1), (vec![1, 2], true, Some(old_ms)), "it fits now");
+    assert_eq!(want(3), (vec![], true, None));
     world.pause_repairs(false);
     world.skip(0);
-    assert_eq!(
-        world.cluster.state().copies_deleted_on(VOLUME).unwrap(),
-        None
+    assert!(!world.reports_lost_copy());
+}
+
+#[test]
+fn a_home_never_gives_up_its_names_before_it_has_newer_ones() {
+    let (mut world, _) = with_deleted_files(100, &ONLY_AT_LOC1);
+    world.leave_free(&EVERYWHERE, 0);
+    world.wait_for_room(3 * PERCENT);
+    world.skip(HOUR_MS);
+    assert_eq!(world.kept_on(3), [2]);
+}
+
+#[test]
+fn a_writer_of_an_older_version_gets_room_when_its_volume_is_nearly_full() {
+    let (mut world, _) = with_deleted_files(100, &AT_BOTH);
+    world.leave_free(&EVERYWHERE, 0);
+    for (is_nearly_full, kept) in [(false, &[1, 2, 3][..]), (true, &[1, 2])] {
+        let report = ClientReport {
+            is_nearly_full,
+            ..ClientReport::default()
+        };
+        note_writer_report(&mut world.index, VOLUME, &report, world.cluster.now_ms);
+        world.skip(0);
+        assert_eq!(world.kept_on(3), kept);
+    }
+}
+
+#[test]
+fn a_home_that_is_full_of_deleted_files_catches_up_if_the_present_fits() {
+    let (mut world, _) = with_deleted_files(3 * PERCENT, &AT_BOTH);
+    world.leave_free(&AT_LOC2, 0);
+    world.skip(HOUR_MS);
+    assert_eq!(world.kept_on(3), [1, 2, 3], "repairs are paused");
+    world.pause_repairs(false);
+    world.skip(0);
+    // The leader does this when a heartbeat shows the room.
+    world.index.retry_blocked();
+    world.skip(0);
+    assert!(world.well());
+    assert_eq!(world.kept_on(3), [0; 0]);
+}
+
+#[test]
+fn a_home_keeps_its_deleted_files_if_it_could_take_only_a_part_of_the_new_ones() {
+    let (mut world, old_ms) = with_deleted_files(PERCENT, &AT_BOTH);
+    world.commit_large(6, 20 * PERCENT, &ONLY_AT_LOC1);
+    world.leave_free(&AT_LOC2, 0);
+    world.pause_repairs(false);
+    world.skip(HOUR_MS);
+    assert_eq!(world.kept_on(3), [1, 2, 3]);
+    assert_eq!(world.safe_state().unwrap().time_ms, Some(old_ms));
+}
+
+/// The checkpoints of months would use up the reserve for names.
+#[test]
+fn a_full_home_keeps_only_the_names_of_the_safe_state_and_of_the_present() {
+    let (mut world, old_ms) = with_deleted_files(100, &AT_BOTH);
+    (6..9).for_each(|datafile| world.checkpoint(datafile, &AT_BOTH, [datafile - 1]));
+    world.skip(2 * HOUR_MS);
+    assert_eq!(world.kept_on(3), [1, 2, 3, 5, 6, 7]);
+    world.leave_free(&AT_LOC2, 0);
+    world.skip(0);
+    assert_eq!(world.kept_on(3), [1, 2, 3]);
+    assert_eq!(world.safe_state().unwrap().time_ms, Some(old_ms));
+    assert!(!world.reports_lost_copy());
+}
+
+/// Repairs of contents took the last room of a home, and its next checkpoint found none.
+#[test]
+fn only_names_are_repaired_into_a_reserve_that_grows_with_the_checkpoint() {
+    const GIB: u64 = 1 << 30;
+    let mut world = World::new();
+    world.skip(0);
+    world.leave_free(&AT_LOC2, 3 * GIB);
+    let id = DatafileId(2);
+    let checkpoint = EncodingRecord {
+        object_bytes: 2 * GIB,
+        shard_bytes: GIB,
+        ..record(2, Stream::Meta, &ONLY_AT_LOC1)
+    };
+    world.commit_large(1, GIB, &ONLY_AT_LOC1);
+    world.mutate(Mutation::CommitDatafiles {
+        volume: VOLUME,
+        epoch: world.epoch,
+        records: vec![checkpoint],
+        head: Some(Head {
+            datafile: id,
+            recover_from: id,
+        }),
+    });
+    world.skip(0);
+    assert_eq!(world.places(1), ONLY_AT_LOC1);
+    assert!(
+        world
+            .places(2)
+            .iter()
+            .any(|backend| AT_LOC2.contains(backend))
     );
+    world.checkpoint(3, &AT_BOTH, [2]);
+    world.skip(0);
+    assert!(world.well(), "the reserve has shrunk");
 }
 
 /// Close to its storage limit, a volume deleted all needed copies at once.
@@ -239,12 +403,12 @@ fn a_storage_limit_costs_only_the_missing_bytes_and_the_safe_state_goes_last() {
     });
     world.checkpoint(1_004, &AT_BOTH, 1_001..=1_003);
     world.skip(2 * HOUR_MS);
-    // Pieces may take 1,500 MiB, of which the last 150 are the reserve.
+    // Pieces may take 1,500 MiB, and twice as much as their plaintext.
     world.mutate(Mutation::SetStorageLimit {
         volume: VOLUME,
         limit_bytes: 1_600 * MIB,
     });
-    let mut claim = |stored_mib: u64| {
+    let mut claim = |stored_mib: u64, wanted_mib: u64| {
         world.mutate(Mutation::ClaimStorage(StorageClaim {
             volume: VOLUME,
             backend: BackendId(1),
@@ -252,14 +416,14 @@ fn a_storage_limit_costs_only_the_missing_bytes_and_the_safe_state_goes_last() {
             stored_bytes: stored_mib * MIB,
             wanted_bytes: 0,
         }));
-        world.settle(8_000);
+        world.wait_for_room(wanted_mib * MIB);
         assert_eq!(world.kept_on(3), world.kept_on(7));
         (world.kept_on(3), world.safe_state().unwrap().time_ms)
     };
-    assert_eq!(claim(1_349), (vec![1, 2, 1_002, 1_003], Some(old_ms)));
-    assert_eq!(claim(1_365), (vec![1, 2, 1_003], Some(old_ms)));
-    assert_eq!(claim(1_345), (vec![1, 2, 1_003], Some(old_ms)));
-    assert_eq!(claim(1_500), (vec![], None));
+    assert_eq!(claim(1_500, 0), (vec![1, 2, 1_002, 1_003], Some(old_ms)));
+    assert_eq!(claim(1_400, 40), (vec![1, 2, 1_002, 1_003], Some(old_ms)));
+    assert_eq!(claim(1_420, 40), (vec![1, 2], Some(old_ms)));
+    assert_eq!(claim(1_500, 80), (vec![], None));
     world.skip(0);
     assert!(
         world
