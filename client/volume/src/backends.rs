@@ -14,7 +14,7 @@ use crate::store::LocalStore;
 use async_trait::async_trait;
 use bytes::Bytes;
 use free_space_estimate::FreeSpaceEstimate;
-use futures::stream::{FuturesUnordered, Stream};
+use futures::stream::FuturesUnordered;
 use limited_space::LimitedSpace;
 use parking_lot::{Mutex, RwLock};
 use qsfs_link::Class;
@@ -22,7 +22,7 @@ use qsfs_proto::api::{Backend, Intent, MetadError, Verdict};
 use qsfs_proto::backoff::Backoff;
 use qsfs_proto::internal::expected_shares;
 use qsfs_zdb::client::{ClientConfig, ClientError, ClientTls, Password, Traffic, ZdbClient};
-use qsfs_zstor::id::{BackendId, LocationName, VolumeId};
+use qsfs_zstor::id::{BackendId, LocationName, Stream, VolumeId};
 use qsfs_zstor::internal::{DiskShares, SizedBackend};
 use qsfs_zstor::placement::{Candidate, Site, capacity_per_shard, narrowed_geometry};
 use qsfs_zstor::policy::{Geometry, Policy};
@@ -286,6 +286,21 @@ fn free_bytes(estimates: &BTreeMap<BackendId, FreeSpaceEstimate>, backend: &Back
     estimate.unwrap_or(backend.capacity_bytes)
 }
 
+/// The room for contents on a backend, once `freed_bytes` are deleted there.
+fn room_bytes(
+    estimates: &BTreeMap<BackendId, FreeSpaceEstimate>,
+    backend: &Backend,
+    freed_bytes: u64,
+) -> u64 {
+    let reserve_bytes = estimates
+        .get(&backend.id)
+        .map_or(0, |estimate| estimate.names_reserve_bytes);
+    let free_bytes = free_bytes(estimates, backend).saturating_add(freed_bytes);
+    free_bytes
+        .min(backend.capacity_bytes)
+        .saturating_sub(reserve_bytes)
+}
+
 /// Known backends with their connections, free space and recent failures.
 pub struct Backends {
     pub(crate) cluster: Arc<dyn Cluster>,
@@ -533,7 +548,9 @@ impl Backends {
     }
 
     /// Finds out for each known backend whether it answers now. A refusal is an answer too.
-    pub(crate) fn ping_all(&self) -> impl Stream<Item = (BackendId, bool)> + Unpin + use<> {
+    pub(crate) fn ping_all(
+        &self,
+    ) -> impl futures::Stream<Item = (BackendId, bool)> + Unpin + use<> {
         let ping = |known: &ConnectedBackend| {
             let (id, client) = (known.backend.id, Arc::clone(&known.client));
             async move {
@@ -619,6 +636,15 @@ impl Backends {
 
     /// Like [`Self::candidates`], as inputs of placement.
     pub(crate) fn sized_candidates(&self, without: &BTreeSet<BackendId>) -> Vec<SizedBackend> {
+        self.candidates_for(Stream::Data, without)
+    }
+
+    /// The backends that may get new shards, each with the room that this stream may take.
+    pub(crate) fn candidates_for(
+        &self,
+        stream: Stream,
+        without: &BTreeSet<BackendId>,
+    ) -> Vec<SizedBackend> {
         let free_space = self.free_space.read();
         self.known
             .read()
@@ -627,19 +653,47 @@ impl Backends {
             .filter(|backend| backend.verdict == Verdict::Up && backend.intent == Intent::Serve)
             .filter(|backend| !without.contains(&backend.id))
             .map(|backend| {
-                backend.sized(self.disk_of(backend.id), free_bytes(&free_space, backend))
+                let bytes = match stream {
+                    Stream::Data => room_bytes(&free_space, backend, 0),
+                    Stream::Meta => free_bytes(&free_space, backend),
+                };
+                backend.sized(self.disk_of(backend.id), bytes)
             })
             .collect()
     }
 
-    /// Returns the only backend in service that is up or suspect, if metad counts all other backends as down or lost.
-    pub(crate) fn only_one_left(&self) -> Option<BackendId> {
+    /// The backends that have less than `bytes` free, or that have just refused a piece as full.
+    pub(crate) fn full_for(&self, bytes: u64) -> BTreeSet<BackendId> {
+        let all = self.candidates_for(Stream::Meta, &BTreeSet::new());
+        let mut full = BTreeSet::from_iter(
+            all.iter()
+                .filter(|one| one.free_bytes < bytes)
+                .map(|one| one.backend),
+        );
+        // At its storage limit, a volume is refused by one backend after the other.
+        if !self.is_limited_below(bytes.saturating_mul(2)) {
+            let now = Instant::now();
+            full.extend(
+                self.full
+                    .lock()
+                    .iter()
+                    .filter(|(_, until)| **until > now)
+                    .map(|(id, _)| *id),
+            );
+        }
+        full
+    }
+
+    /// Returns the only backend in service that is up or suspect, if all others are `full`, or metad counts them as down
+    /// or lost.
+    pub(crate) fn only_one_left(&self, full: &BTreeSet<BackendId>) -> Option<BackendId> {
         let known = self.known.read();
         let mut living = known
             .values()
             .map(|known| &known.backend)
             .filter(|backend| {
                 backend.intent == Intent::Serve
+                    && !full.contains(&backend.id)
                     && matches!(backend.verdict, Verdict::Up | Verdict::Suspect)
             });
         let first = living.next()?;
@@ -739,10 +793,9 @@ impl Backends {
             .map(|known| &known.backend)
             .filter(|backend| backend.verdict != Verdict::Lost && backend.intent == Intent::Serve);
         for backend in staying {
-            let left = free_bytes(&free_space, backend)
-                .saturating_add(freed.get(&backend.id).copied().unwrap_or(0));
+            let freed_bytes = freed.get(&backend.id).copied().unwrap_or(0);
             total.push(backend.capacity_bytes);
-            free.push(left.min(backend.capacity_bytes));
+            free.push(room_bytes(&free_space, backend, freed_bytes));
         }
         let geometry = narrowed_geometry(geometry, total.len());
         let plain = |bytes: &[u64]| {
@@ -765,8 +818,10 @@ impl Backends {
             &Vec::from_iter(known.values().map(|known| &known.backend)),
             |backend| {
                 let freed = deleting.bytes.get(&backend.id).copied().unwrap_or(0);
-                let left = free_bytes(&free_space, backend).saturating_add(freed);
-                backend.sized(self.disk_of(backend.id), left.min(backend.capacity_bytes))
+                backend.sized(
+                    self.disk_of(backend.id),
+                    room_bytes(&free_space, backend, freed),
+                )
             },
         )
     }

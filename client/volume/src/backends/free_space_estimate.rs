@@ -34,6 +34,8 @@ struct StoredBytes {
 #[derive(Debug)]
 pub(super) struct FreeSpaceEstimate {
     free_bytes: Option<u64>,
+    /// The part of the free bytes that contents leave to journals and checkpoints.
+    pub(super) names_reserve_bytes: u64,
     /// The earliest time at which `free_bytes` may have been measured.
     measured: Option<Instant>,
     /// The bytes that were stored since the measurement, oldest first.
@@ -45,6 +47,7 @@ impl Default for FreeSpaceEstimate {
     fn default() -> Self {
         Self {
             free_bytes: None,
+            names_reserve_bytes: 0,
             measured: None,
             stored: VecDeque::new(),
             step: STEP,

@@ -147,7 +147,7 @@ pub(super) async fn transfer_or_continue(
             let at_home = context.geometry_at_home(file).await;
             let geometry = match at_home.or_else(|| geometry_with_margin(context, file)) {
                 Some(geometry) => geometry,
-                None => fitting_geometry(context, &BTreeSet::new()).await,
+                None => fitting_geometry(context, &BTreeSet::new(), &BTreeSet::new()).await,
             };
             let mut upload = begin(context, file, geometry).await?;
             upload.stays_at_home = at_home.is_some();
@@ -165,7 +165,16 @@ pub(super) async fn transfer_or_continue(
         if stored.is_ok() {
             return stored;
         }
-        let geometry = fitting_geometry(context, &upload.silent_backends()).await;
+        // Later journals wait for this datafile, also those of the deletions that would make room.
+        let full = match stored {
+            Err(
+                TransferError::Placement(_)
+                | TransferError::Backends(_)
+                | TransferError::Metad(MetadError::PolicyUnmet(_)),
+            ) => context.backends.full_for(upload.object_bytes()),
+            _ => BTreeSet::new(),
+        };
+        let geometry = fitting_geometry(context, &upload.silent_backends(), &full).await;
         let is_easier = match upload.has_names_geometry() {
             true => !is_outage(context, &upload, &stored),
             false => geometry.total() < upload.geometry().total(),
@@ -211,17 +220,21 @@ fn is_outage(
         ))
     ) || (answering < 2
         && upload.is_worth_continuing()
-        && context.backends.only_one_left().is_none())
+        && context.backends.only_one_left(&BTreeSet::new()).is_none())
 }
 
-/// Returns the geometry of the policy, or a narrower geometry if too few backends are up. Backends in `silent` do not
-/// count as up. metad re-encodes a narrower datafile when the backends are back.
-async fn fitting_geometry(context: &TransferContext, silent: &BTreeSet<BackendId>) -> Geometry {
+/// Returns the geometry of the policy, or a narrower geometry if too few backends are up and have room. Those in `silent`
+/// and `full` do not count. metad re-encodes a narrower datafile when the backends are back.
+async fn fitting_geometry(
+    context: &TransferContext,
+    silent: &BTreeSet<BackendId>,
+    full: &BTreeSet<BackendId>,
+) -> Geometry {
     let wanted = context.policy().geometry;
     let backends = &context.backends;
-    let fitting = || match backends.candidates(silent).len() {
-        // A single backend gets a whole stripe only if metad, too, counts all other backends as down or lost.
-        1 if backends.only_one_left().is_none() => wanted,
+    let fitting = || match backends.candidates(&(silent | full)).len() {
+        // A single backend gets a whole stripe only if metad, too, counts the silent ones as down or lost.
+        1 if backends.only_one_left(full).is_none() => wanted,
         up => narrowed_geometry(wanted, up),
     };
     if fitting() != wanted {

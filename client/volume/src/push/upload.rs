@@ -23,7 +23,7 @@ use qsfs_link::Class;
 use qsfs_proto::api::MetadError;
 use qsfs_zdb::client::ClientError;
 use qsfs_zstor::codec::{EncodedPiece, PIECE_BYTES, ShardHashes, Stripe, StripeEncoder};
-use qsfs_zstor::id::{BackendId, Epoch, ShardHash};
+use qsfs_zstor::id::{BackendId, Epoch, ShardHash, Stream};
 use qsfs_zstor::internal::{SpareBuffers, names_geometry, place, place_names};
 use qsfs_zstor::placement::Placement;
 use qsfs_zstor::policy::{Geometry, Policy};
@@ -157,6 +157,11 @@ impl Upload {
 
     pub(super) fn geometry(&self) -> Geometry {
         self.stripe.layout().geometry()
+    }
+
+    /// The bytes that a backend stores if it has enough shards to give the datafile.
+    pub(super) fn object_bytes(&self) -> u64 {
+        self.stripe.layout().stored_shard_bytes() * self.geometry().data() as u64
     }
 
     pub(super) fn has_names_geometry(&self) -> bool {
@@ -372,7 +377,7 @@ impl Attempt<'_> {
     }
 
     /// Asks metad for a placement. The client chooses one itself if it continues an upload, uses a narrower geometry,
-    /// or has seen one of metad's backends fail.
+    /// has seen one of metad's backends fail, or needs the reserve for names to meet the policy.
     async fn place(
         &self,
         kept: &[Option<BackendId>],
@@ -389,7 +394,13 @@ impl Attempt<'_> {
         {
             return Ok(placement);
         }
+        // The extra parity of names takes only room that contents could have too.
+        let stream = match self.upload.has_names_geometry() {
+            true => Stream::Data,
+            false => self.upload.stripe.ids().stream,
+        };
         let mut refusal = None;
+        let mut below_policy = None;
         let is_narrowed = geometry != policy.geometry && !self.upload.has_names_geometry();
         if !is_narrowed && kept.iter().all(Option::is_none) {
             let answer = match route
@@ -419,26 +430,25 @@ impl Attempt<'_> {
                 }
                 let full_policy = answer.full_policy;
                 let missing = answer.missing;
-                return Ok(Placement {
+                let placement = Placement {
                     backends,
                     full_policy,
                     missing,
-                });
+                };
+                if full_policy || stream == Stream::Data {
+                    return Ok(placement);
+                }
+                below_policy = Some(placement);
             }
         }
         route.backends.refresh(Duration::from_secs(1)).await?;
-        if (policy.geometry.data(), geometry.total()) == (1, 2)
-            && let Some(last) = route.backends.only_one_left()
-            && !unfit.contains(&last)
-        {
-            return Ok(Placement {
-                backends: vec![last; 2],
-                full_policy: false,
-                missing: format!("only backend {last} is up, and holds all shards"),
-            });
+        if let Some(placement) = self.on_last_backend(&BTreeSet::new(), unfit) {
+            return Ok(placement);
         }
+        let on_last_with_room =
+            || self.on_last_backend(&route.backends.full_for(self.upload.object_bytes()), unfit);
         if let Some(error) = refusal {
-            return Err(error.into());
+            return on_last_with_room().ok_or_else(|| error.into());
         }
         let kept = match kept {
             // Both shards are on one backend, because the upload began while no other backend was up. Place the second
@@ -447,14 +457,43 @@ impl Attempt<'_> {
             kept => kept,
         };
         without.extend(unfit);
-        let choose_without = |without: &BTreeSet<BackendId>| {
-            let candidates = route.backends.sized_candidates(without);
+        let choose = |stream, without: &BTreeSet<BackendId>| {
+            let candidates = route.backends.candidates_for(stream, without);
             place(policy, geometry, shard_bytes, &candidates, kept)
         };
-        choose_without(&without)
+        let chosen = choose(stream, &without);
+        if let Some(placement) = below_policy {
+            return Ok(chosen
+                .ok()
+                .filter(|chosen| chosen.full_policy)
+                .unwrap_or(placement));
+        }
+        chosen
             // As a last resort, use backends that failed earlier, but never a backend that failed in this attempt.
-            .or_else(|_| choose_without(unfit))
-            .map_err(|unplaceable| TransferError::Placement(unplaceable.missing))
+            .or_else(|_| choose(stream, unfit))
+            // All later journals wait for this datafile, so it is of no use to keep their reserve from it.
+            .or_else(|_| choose(Stream::Meta, unfit))
+            .or_else(|unplaceable| {
+                on_last_with_room().ok_or(TransferError::Placement(unplaceable.missing))
+            })
+    }
+
+    /// Puts both shards of a 1+1 stripe on one backend, if all others are down or `full`.
+    fn on_last_backend(
+        &self,
+        full: &BTreeSet<BackendId>,
+        unfit: &BTreeSet<BackendId>,
+    ) -> Option<Placement> {
+        let data = self.upload.conditions.policy.geometry.data();
+        let last = self.route.backends.only_one_left(full)?;
+        let state = if full.is_empty() { "is up" } else { "has room" };
+        ((data, self.upload.geometry().total()) == (1, 2) && !unfit.contains(&last)).then(|| {
+            Placement {
+                backends: vec![last; 2],
+                full_policy: false,
+                missing: format!("only backend {last} {state}, and holds all shards"),
+            }
+        })
     }
 
     /// Turns the backends that metad has chosen for contents into those of a journal or a checkpoint.
