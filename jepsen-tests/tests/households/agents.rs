@@ -10,6 +10,7 @@ use qsfs_metad::state::command::Command;
 use qsfs_metad::state::tombstones::Place;
 use qsfs_metad_state::testing::VOLUME;
 use qsfs_proto::api::{BackendFacts, Mutation, RebuildJob};
+use qsfs_zstor::id::Stream;
 use qsfs_zstor::record::EncodingRecord;
 
 const DISK_BYTES_PER_MS: u64 = 100_000;
@@ -85,26 +86,22 @@ impl Household {
             )
         };
         let before = truth(self);
-        let disk = self.disks.all[&place.backend];
+        let free = self.free_bytes();
         self.disks.delete(record, place.shard, place.backend);
         self.count(Count::Deletions, 1);
         let after = truth(self);
         if after == before {
             return;
         }
-        if disk.free_bytes() < disk.capacity_bytes / 50 + 4 * crate::writer::DATAFILE_BYTES
-            && self.reports_lost_copy()
-        {
-            return self.count(Count::StatesLostToFullDisks, 1);
+        let text = format!("the states {before:?} became {after:?} without {place:?}");
+        if self.reports_lost_copy() {
+            return self.note_lost_state(free, text);
         }
         let fault = match self.state().record(VOLUME, record.datafile).unwrap() {
             Some(_) => Fault::DeletedFormerCopy,
             None => Fault::DeletedReleasedDatafile,
         };
-        self.fail(
-            fault,
-            &format!("the states {before:?} became {after:?} without {place:?}"),
-        );
+        self.fail(fault, &text);
     }
 
     /// The shards that lie on these disks where the record says.
@@ -146,6 +143,7 @@ impl Household {
                 &format!("datafile {}", job.record.datafile),
             );
         }
+        self.note_repair(&job);
         let home = self.disks.all[&job.to].home;
         let from = self.disks.all[&job.record.shards[job.shard as usize].backend];
         let is_just_off = self.homes[from.home]
@@ -306,7 +304,7 @@ impl Household {
             || leader.facts.running.len() > leader.rebalancer.running(&leader.facts)
             || leader.index.health(VOLUME).to_reencode == 0
             || !self
-                .place(self.policy(), 0, 0)
+                .place(self.policy(), 0, Stream::Data)
                 .is_some_and(|placed| placed.full_policy)
         {
             return;
@@ -316,7 +314,7 @@ impl Household {
         if let Some(old) =
             records.find(|record| record.geometry != policy.geometry && self.can_read(record))
             && let Some(placed) = self
-                .place(policy, old.object_bytes, 0)
+                .place(policy, old.object_bytes, Stream::Data)
                 .filter(|placed| placed.full_policy)
         {
             let new = self.encode(&old, policy.geometry, &placed.backends);

@@ -23,6 +23,8 @@ pub(crate) enum HouseholdEvent {
     LostAfter,
     ExpectLost(BackendId),
     ExpectRoom(BackendId),
+    /// Other files fill all disks of a home, and stay for months.
+    FillHome(usize),
     RemoveForeignFiles(BackendId),
     CorrectClock,
 }
@@ -69,6 +71,7 @@ impl Household {
                 }
             }
             HouseholdEvent::ExpectRoom(id) => self.expect_room(id),
+            HouseholdEvent::FillHome(home) => self.fill_home(home),
             HouseholdEvent::RemoveForeignFiles(id) => {
                 self.disks.all.get_mut(&id).unwrap().foreign_bytes = 0;
                 self.leader.index.retry_blocked();
@@ -136,7 +139,19 @@ impl Household {
                 self.elect();
                 self.within(DAY_MS, HouseholdEvent::CorrectClock);
             }
+            (17, _) => self.fill_home(home),
             _ => self.elect(),
+        }
+    }
+
+    fn fill_home(&mut self, home: usize) {
+        self.count(Count::FullHomes, 1);
+        let for_ms = self.random.random_range(60 * DAY_MS..180 * DAY_MS);
+        let left_bytes = *[0, GIB / 2].choose(&mut self.random).unwrap();
+        for id in self.disks.at(home).ids() {
+            let disk = self.disks.all.get_mut(&id).unwrap();
+            disk.foreign_bytes += disk.free_bytes().saturating_sub(left_bytes);
+            self.after(for_ms, HouseholdEvent::RemoveForeignFiles(id));
         }
     }
 
@@ -220,13 +235,17 @@ impl Household {
         }
     }
 
-    /// Checks that a disk that has been full for a while has deleted the datafiles that were released before.
+    /// Checks that a disk that has been full for a while has deleted the datafiles that were released before, unless
+    /// the present is at risk.
     fn expect_room(&mut self, id: BackendId) {
         let state = self.state();
         let is_garbage = |(place, due_ms): &(qsfs_metad::state::tombstones::Place, u64)| {
             *due_ms < self.now_ms() && state.record(VOLUME, place.datafile).unwrap().is_none()
         };
-        if self.working_disks().has(id)
+        let health = self.leader.index.health(VOLUME);
+        if health.below_policy == 0
+            && health.budget().is_some_and(|budget| budget.backends > 0)
+            && self.working_disks().has(id)
             && self.disks.all[&id].free_bytes() < GIB
             && state
                 .tombstones_due(id, usize::MAX)

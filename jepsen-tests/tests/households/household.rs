@@ -3,6 +3,7 @@
 use crate::agents::{Reencoding, RunningRebuild};
 use crate::disks::{Disk, DiskSet, Disks};
 use crate::events::HouseholdEvent;
+use crate::room::LostState;
 use crate::writer::{DATAFILE_BYTES, ModelWriter};
 use crate::{Count, DAY_MS, Fault, GIB};
 use qsfs_metad::plan::Limits;
@@ -62,6 +63,7 @@ pub(crate) struct Household {
     pub(crate) homes: Vec<Home>,
     pub(crate) disks: Disks,
     pub(crate) writer: ModelWriter,
+    pub(crate) lost_state: Option<LostState>,
     pub(crate) events: BTreeSet<(u64, HouseholdEvent)>,
     /// The first case of each fault.
     pub(crate) faults: BTreeMap<Fault, String>,
@@ -81,6 +83,7 @@ impl Household {
             homes: Vec::new(),
             disks: Disks::default(),
             writer: ModelWriter::default(),
+            lost_state: None,
             events: BTreeSet::from([(0, HouseholdEvent::Write), (DAY_MS, HouseholdEvent::Chance)]),
             faults: BTreeMap::new(),
             counts: BTreeMap::new(),
@@ -304,7 +307,7 @@ impl Household {
     }
 
     /// Plans, and carries the decisions out, until nothing more can be done at this moment.
-    fn plan(&mut self) {
+    pub(crate) fn plan(&mut self) {
         let now_ms = self.now_ms();
         while !self
             .state()
@@ -361,6 +364,7 @@ impl Household {
                 self.has_changed = true;
             }
             self.plan();
+            self.check_lost_state();
             self.begin_reencoding();
             if std::mem::take(&mut self.has_changed) {
                 self.check_status();
@@ -371,7 +375,9 @@ impl Household {
             let events = self.events.first().map(|(at_ms, _)| *at_ms).into_iter();
             self.age_ms = events
                 .chain(self.next_job_end_ms())
-                .fold(self.age_ms + pause_ms, u64::min);
+                .fold(self.age_ms + pause_ms, u64::min)
+                // A write that waits for room takes its time.
+                .max(self.age_ms);
         }
     }
 }

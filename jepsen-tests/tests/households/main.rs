@@ -11,8 +11,10 @@ mod disks;
 mod events;
 mod household;
 mod promises;
+mod room;
 mod writer;
 
+use events::HouseholdEvent;
 use household::Household;
 use std::collections::BTreeMap;
 
@@ -28,6 +30,8 @@ enum Fault {
     DeletedFormerCopy,
     /// The deletion of a released datafile has taken a state away.
     DeletedReleasedDatafile,
+    /// A needed copy has given way, and no write that needed its room has followed.
+    DeletedForNoWrite,
     /// A home has got shards over its link that it had brought back on its disks.
     UploadedAgain,
     /// The shards of a home were rebuilt although it was off for less than a day.
@@ -40,7 +44,7 @@ enum Fault {
     UntrueStatus,
     /// A takeover would not have continued from the promised state.
     FailedTakeover,
-    /// A full disk has kept shards that no file needs.
+    /// A full disk has kept shards that no loss needs, or a write has failed for the sake of deleted files.
     StayedFull,
     /// With all machines on and enough room, the cluster did not get well.
     NotHealed,
@@ -57,7 +61,10 @@ enum Count {
     UploadedAgainMib,
     ShardsTakenBack,
     Deletions,
-    StatesLostToFullDisks,
+    FullHomes,
+    RefusedWrites,
+    StatesLostToWrites,
+    StatesLostToRepairs,
     Takeovers,
 }
 
@@ -93,6 +100,23 @@ fn taking_former_copies_back_comes_to_an_end() {
         let mut household = Household::new(seed);
         household.live(60 * DAY_MS);
         assert!(household.faults.is_empty(), "{:?}", household.faults);
+    }
+}
+
+/// A full home deleted the checkpoint of its safe state, although the other homes took all writes.
+#[test]
+fn a_home_that_stays_full_for_months_gives_way_only_to_writes() {
+    for (seed, home) in [(0, 1), (0, 0), (1, 2), (2, 0), (4, 1)] {
+        let mut household = Household::new(seed);
+        household.live(20 * DAY_MS);
+        household.handle(HouseholdEvent::FillHome(home));
+        household.live(150 * DAY_MS);
+        household.heal();
+        assert!(
+            household.faults.is_empty(),
+            "{seed} {home}: {:?}",
+            household.faults
+        );
     }
 }
 

@@ -20,8 +20,6 @@ use std::time::Duration;
 /// Datafiles are as large as they can be, so that few of them fill a disk, or a link for days.
 pub(crate) const DATAFILE_BYTES: u64 = 4 * GIB;
 const JOURNAL_BYTES: u64 = 1 << 20;
-/// The space on each disk that only journals may take.
-const RESERVE_BYTES: u64 = GIB / 4;
 const JOURNALS_PER_CHECKPOINT: usize = 6;
 
 #[derive(Default)]
@@ -35,12 +33,16 @@ pub(crate) struct ModelWriter {
 }
 
 impl Household {
-    fn candidates(&self, reserve_bytes: u64) -> Vec<SizedBackend> {
+    fn candidates(&self, stream: Stream) -> Vec<SizedBackend> {
         let working = self.working_disks();
         let backends = self.leader.index.backends();
         backends
             .filter(|backend| working.has(backend.id) && backend.verdict < Verdict::Down)
             .map(|backend| {
+                let reserve_bytes = match stream {
+                    Stream::Data => self.names_reserve_bytes(backend.id),
+                    Stream::Meta => 0,
+                };
                 backend.sized(
                     backend.id,
                     self.disks.all[&backend.id]
@@ -67,7 +69,7 @@ impl Household {
     fn place_at_home(&mut self, bytes: u64) -> Option<(Geometry, Placement)> {
         let policy = Some(self.policy())
             .filter(|policy| self.writer.may_stay_at_home && policy.survive_locations > 0)?;
-        let mut disks = HomeDisks(self.candidates(RESERVE_BYTES));
+        let mut disks = HomeDisks(self.candidates(Stream::Data));
         disks
             .0
             .retain(|disk| disk.location == self.homes[0].location);
@@ -88,13 +90,8 @@ impl Household {
         Some((geometry, placed))
     }
 
-    pub(crate) fn place(
-        &self,
-        policy: Policy,
-        bytes: u64,
-        reserve_bytes: u64,
-    ) -> Option<Placement> {
-        let candidates = self.candidates(reserve_bytes);
+    pub(crate) fn place(&self, policy: Policy, bytes: u64, stream: Stream) -> Option<Placement> {
+        let candidates = self.candidates(stream);
         place(
             &policy,
             policy.geometry,
@@ -132,14 +129,9 @@ impl Household {
     /// Stores a new datafile, unless it does not fit.
     fn upload(&mut self, stream: Stream, bytes: u64) -> Option<EncodingRecord> {
         let policy = self.narrowed_policy();
-        let reserve_bytes = if stream == Stream::Data {
-            RESERVE_BYTES
-        } else {
-            0
-        };
         let (geometry, placed) = match self.place_at_home(bytes) {
             Some(at_home) => at_home,
-            None => (policy.geometry, self.place(policy, bytes, reserve_bytes)?),
+            None => (policy.geometry, self.place(policy, bytes, stream)?),
         };
         self.writer.last_id += 1;
         let object = EncodingRecord {
@@ -183,7 +175,7 @@ impl Household {
             .iter()
             .map(|datafile| datafile.live_bytes)
             .reduce(|a, b| a + b)?;
-        let copy = self.push_data(bytes)?;
+        let copy = self.has_room_for(bytes).then(|| self.push_data(bytes))??;
         for datafile in self
             .writer
             .data
@@ -197,9 +189,15 @@ impl Household {
 
     /// Changes some files, and pushes the new state.
     pub(crate) fn write(&mut self) {
+        let is_checkpoint = self.writer.journals.len() >= JOURNALS_PER_CHECKPOINT;
+        // A checkpoint grows with the volume.
+        let journal_bytes = match is_checkpoint {
+            true => JOURNAL_BYTES * self.writer.data.len().max(1) as u64,
+            false => JOURNAL_BYTES,
+        };
         if !self.is_on(0)
             || self
-                .place(self.narrowed_policy(), JOURNAL_BYTES, 0)
+                .place(self.narrowed_policy(), journal_bytes, Stream::Meta)
                 .is_none()
         {
             return;
@@ -222,17 +220,19 @@ impl Household {
         };
         for _ in 0..count {
             let bytes = self.random.random_range(GIB..=DATAFILE_BYTES);
-            added.extend(self.push_data(bytes));
+            if self.admit(bytes) {
+                added.extend(self.push_data(bytes));
+            }
         }
         let dead = self
             .writer
             .data
             .extract_if(.., |datafile| datafile.live_bytes == 0);
         let mut dropped: Vec<_> = dead.map(|datafile| datafile.id).collect();
-        if self.writer.journals.len() >= JOURNALS_PER_CHECKPOINT {
+        if is_checkpoint {
             dropped.append(&mut self.writer.journals);
         }
-        let journal = self.upload(Stream::Meta, JOURNAL_BYTES).unwrap();
+        let journal = self.upload(Stream::Meta, journal_bytes).unwrap();
         added.push(journal.datafile);
         self.writer.journals.push(journal.datafile);
         let head = Head {
