@@ -336,6 +336,12 @@ impl Datafile {
         }
     }
 
+    /// From now on keep the [parity](crate::page_parity) of this file in a side file. It is a precaution, so a failure is only logged.
+    #[doc(hidden)]
+    pub fn keep_parity(&self, media: &dyn Media, side: &Path) {
+        self.reader().keep_parity(media, side);
+    }
+
     /// Append a frame and return its offset. A later sync makes it durable.
     pub fn append(&mut self, kind: u8, parts: &[&[u8]]) -> Result<u64, DatafileError> {
         let offset = self.length;

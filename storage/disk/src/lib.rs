@@ -13,3 +13,9 @@ mod device;
 pub mod internal;
 pub mod media;
 mod ownership;
+#[doc(hidden)]
+pub mod page_parity;
+#[doc(hidden)]
+pub mod repair_notes;
+#[doc(hidden)]
+pub mod spare;

@@ -92,6 +92,9 @@ pub trait Media: Send + Sync + std::fmt::Debug {
     fn space(&self, path: &Path) -> io::Result<Space>;
     /// Lock a file exclusively, creating it if necessary. Fails with `WouldBlock` if it is locked.
     fn lock(&self, path: &Path) -> io::Result<Box<dyn MediaLock>>;
+    /// Repair a small file from its spare copy, or bring that copy up to date. Only real disks keep such copies.
+    #[doc(hidden)]
+    fn check_spare(&self, _path: &Path, _is_usable: &dyn Fn(&[u8]) -> bool) {}
 }
 
 /// An open file. Every call takes an explicit offset, so that threads can share a handle.

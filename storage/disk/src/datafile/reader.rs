@@ -9,6 +9,7 @@ use super::window::{ScanStep, Window};
 use super::{DatafileError, DatafileHeader, DatafileId, KIND_MARK, KIND_VOID};
 use crate::media::open_files::OpenFiles;
 use crate::media::{Media, MediaFile, OpenMode, is_unreadable};
+use crate::page_parity::{self, PageParity};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use std::io;
@@ -29,6 +30,8 @@ pub(super) struct SharedFile {
     /// Held while syncing. If two threads sync at once, the kernel reports a write error to only
     /// one of them, and the other would assume success.
     syncing: Mutex<()>,
+    /// The parity of the durable bytes and its side file, if they are kept.
+    parity: Mutex<Option<(PageParity, Box<dyn MediaFile>)>>,
 }
 
 impl SharedFile {
@@ -46,6 +49,7 @@ impl SharedFile {
             durable: AtomicU64::new(length),
             stopped: AtomicBool::new(false),
             syncing: Mutex::new(()),
+            parity: Mutex::new(None),
         }
     }
 
@@ -128,6 +132,21 @@ impl SharedFile {
         })
     }
 
+    /// Extends the parity to all durable bytes.
+    fn update_parity(&self) {
+        let mut kept = self.parity.lock();
+        let Some((parity, side)) = kept.as_mut() else {
+            return;
+        };
+        match parity.read_on(&*self.file, self.durable.load(Ordering::Acquire)) {
+            Ok(()) => parity.store(&**side),
+            Err(error) => {
+                tracing::warn!(path = %self.path.display(), %error, "cannot read a file, so its parity covers no more");
+                *kept = None;
+            }
+        }
+    }
+
     pub(super) fn stop(&self) {
         self.stopped.store(true, Ordering::Release);
     }
@@ -181,6 +200,20 @@ pub struct DatafileReader {
 impl DatafileReader {
     pub(super) fn new(shared: Arc<SharedFile>) -> Self {
         Self { shared }
+    }
+
+    /// Does what [`Datafile::keep_parity`](super::Datafile::keep_parity) does.
+    #[doc(hidden)]
+    pub fn keep_parity(&self, media: &dyn Media, side: &Path) {
+        match page_parity::open_side_file(media, side) {
+            Ok(file) => {
+                *self.shared.parity.lock() = Some((PageParity::default(), file));
+                self.shared.update_parity();
+            }
+            Err(error) => {
+                tracing::warn!(path = %side.display(), %error, "cannot keep the parity of a file")
+            }
+        }
     }
 
     /// A reader of a complete and durable datafile, which is opened only when it is read. The file header is not read:
@@ -517,6 +550,7 @@ impl SyncHandle {
             return Err(self.shared.io("sync", source));
         }
         self.shared.durable.fetch_max(written, Ordering::AcqRel);
+        self.shared.update_parity();
         Ok(written)
     }
 }

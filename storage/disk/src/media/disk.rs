@@ -114,6 +114,11 @@ impl Media for DiskMedia {
         }
     }
 
+    fn check_spare(&self, path: &Path, is_usable: &dyn Fn(&[u8]) -> bool) {
+        // The caller reads the file itself, and reports what is wrong with it.
+        drop(crate::spare::read(path, is_usable));
+    }
+
     fn lock(&self, path: &Path) -> io::Result<Box<dyn MediaLock>> {
         let file = OpenOptions::new()
             .read(true)
