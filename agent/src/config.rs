@@ -9,6 +9,7 @@ use crate::maintenance::MaintenanceTime;
 use nix::fcntl::{Flock, FlockArg};
 use qsfs_disk::atomic_file::{self, FileMode};
 use qsfs_disk::internal::OwnerGuard;
+use qsfs_disk::{repair_notes, spare};
 use qsfs_proto::api::{BackendAddress, Secret};
 use qsfs_zstor::id::{AgentId, BackendId, ClusterId, LocationName, NodeName};
 use serde::{Deserialize, Serialize};
@@ -89,13 +90,16 @@ impl AgentDir {
 
     /// Reads the configuration; `None` if there is none.
     pub(crate) fn load(&self) -> Result<Option<AgentConfig>, AgentError> {
+        // The status reports repairs through this process, and the parent has the files of the whole machine.
+        repair_notes::look_in(self.path.parent().unwrap_or(&self.path));
         Self::read(&self.path)
     }
 
     /// Reads the configuration of a directory that need not be locked. Another process may change it meanwhile.
     pub(crate) fn read(dir: &Path) -> Result<Option<AgentConfig>, AgentError> {
         let path = dir.join(CONFIG_FILE);
-        let text = match fs::read_to_string(&path) {
+        let is_usable = |text: &str| toml::from_str::<AgentConfig>(text).is_ok();
+        let text = match spare::read_to_string(&path, is_usable) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             other => other.map_err(AgentError::io("read", &path))?,
         };
@@ -121,11 +125,9 @@ impl AgentDir {
             path: path.clone(),
             reason: error.to_string(),
         })?;
-        Ok(atomic_file::replace(
-            &path,
-            text.as_bytes(),
-            FileMode::Private,
-        )?)
+        atomic_file::replace(&path, text.as_bytes(), FileMode::Private)?;
+        spare::update(&path);
+        Ok(())
     }
 
     /// Whether the directory contains nothing but the lock file, and what a join has left that was killed at once.

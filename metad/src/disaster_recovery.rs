@@ -19,7 +19,6 @@ pub(crate) mod history;
 
 use crate::backup::{self, BackupFacts};
 use crate::environment::Environment;
-use crate::log::LogError;
 use crate::log::storage::LogStore;
 use crate::node::datadir::{DataDir, NodeFile};
 use crate::node::membership::winner::RecoveryOrigin;
@@ -41,7 +40,7 @@ use qsfs_proto::token::JoinToken;
 use qsfs_zstor::id::{ClientId, MetadId};
 use qsfs_zstor::random::{os_random, os_rng};
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 /// Number of join tokens that are created for the other metads.
@@ -133,7 +132,7 @@ pub async fn recover(options: RecoverOptions) -> Result<Recovery, NodeError> {
             term: survivor.state.term,
             time_ms: survivor.state.time_ms,
             interrupted,
-            short: survivor.short.map(|error| error.to_string()),
+            short: survivor.short,
         });
     }
     if let Some((_, machine)) = &survivor.memory {
@@ -192,8 +191,10 @@ struct Survivor {
     state: SurvivorState,
     /// Its log and state, unless an interrupted attempt has saved them.
     memory: Option<(LogStore, StateMachine)>,
+    /// The backup that takes their place, because they are damaged.
+    backup: Option<PathBuf>,
     /// Why the end of its log is missing, if it is.
-    short: Option<LogError>,
+    short: Option<String>,
 }
 
 impl Survivor {
@@ -204,15 +205,42 @@ impl Survivor {
             return Ok(Self {
                 state: SurvivorState::from_backup(&saved)?,
                 memory: None,
+                backup: None,
                 short: None,
             });
         }
         let opened = node::open_stopped(dir.path(), node.cluster);
-        let (log, machine, short) = opened.map_err(|error| with_advice(error, dir.path()))?;
-        Ok(Self {
+        let (log, machine, short) = match opened {
+            Err(error) if node::is_damage(&error) => {
+                let backup = Self::from_own_backup(dir, node, error.to_string());
+                return backup.ok_or_else(|| with_advice(&error, dir.path()));
+            }
+            opened => opened?,
+        };
+        let own = Self {
             state: SurvivorState::from_disk(&log, &machine)?,
             memory: Some((log, machine)),
-            short,
+            backup: None,
+            short: short.map(|error| error.to_string()),
+        };
+        let backup = own
+            .short
+            .clone()
+            .and_then(|short| Self::from_own_backup(dir, node, short));
+        let is_later = |backup: &Self| backup.state.time_ms > own.state.time_ms;
+        Ok(backup.filter(is_later).unwrap_or(own))
+    }
+
+    /// The newest intact backup of a node whose log or state has this damage.
+    fn from_own_backup(dir: &DataDir, node: &NodeFile, damage: String) -> Option<Self> {
+        let mut kept = backup::kept(dir.path()).ok()?.into_iter().rev();
+        let path = kept
+            .find(|path| backup::verify(path).is_ok_and(|facts| facts.cluster == node.cluster))?;
+        Some(Self {
+            state: SurvivorState::from_backup(&path).ok()?,
+            memory: None,
+            short: Some(format!("{damage}; the backup {} is used", path.display())),
+            backup: Some(path),
         })
     }
 
@@ -224,18 +252,22 @@ impl Survivor {
         if let Some((log, machine)) = self.memory {
             save_survivor(&log, &machine, saved)?;
         }
+        if let Some(backup) = &self.backup {
+            let part = saved.with_extension("part");
+            drop(std::fs::remove_file(&part));
+            backup::copy_private(backup, &part)?;
+            std::fs::rename(&part, saved).map_err(StateMachineError::io("rename", &part))?;
+            backup::sync_parent(saved)?;
+        }
         backup::verify(saved)
     }
 }
 
 /// Adds the alternatives to an error about a damaged survivor.
-fn with_advice(error: NodeError, data: &Path) -> NodeError {
-    if !node::is_damage(&error) {
-        return error;
-    }
+fn with_advice(error: &NodeError, data: &Path) -> NodeError {
     NodeError::Option(format!(
-        "{error}. No cluster can be created from this directory: recover another node, or restore the newest backup \
-         that `qsfs metad verify FILE` reports as whole; this node's own backups are in {}",
+        "{error}. No cluster can be created from this directory, and {} has no whole backup: recover another node, or \
+         move the directory away and run `qsfs recover --from-backends`",
         data.join("backups").display()
     ))
 }

@@ -11,6 +11,8 @@ mod repair;
 mod retention;
 #[path = "cluster/security.rs"]
 mod security;
+#[path = "cluster/sole_voter.rs"]
+mod sole_voter;
 #[path = "cluster/watch.rs"]
 mod watch;
 
@@ -124,6 +126,10 @@ async fn start() -> Cluster {
 }
 
 async fn start_with(settings: ClusterSettings) -> Cluster {
+    start_nodes(settings, 3).await
+}
+
+async fn start_nodes(settings: ClusterSettings, count: usize) -> Cluster {
     let dir = tempfile::tempdir().unwrap();
     let (mut first, listener) = Node::new(dir.path(), "m1");
     let born = bootstrap(BootstrapOptions {
@@ -141,7 +147,7 @@ async fn start_with(settings: ClusterSettings) -> Cluster {
     .unwrap();
     first.start(listener);
     let mut nodes = vec![first];
-    for (number, token) in (2..).zip(&born.tokens[..2]) {
+    for (number, token) in (2..).zip(&born.tokens[..count - 1]) {
         let name = format!("m{number}");
         let (mut node, listener) = Node::new(dir.path(), &name);
         join(JoinOptions {
@@ -168,9 +174,9 @@ async fn start_with(settings: ClusterSettings) -> Cluster {
         _dir: dir,
     };
     cluster
-        .until("three voters", |c| async move {
+        .until("all voters", |c| async move {
             let members = c.members().await.ok()?;
-            (members.iter().filter(|m| m.voter && m.healthy).count() == 3).then_some(())
+            (members.iter().filter(|m| m.voter && m.healthy).count() == count).then_some(())
         })
         .await;
     cluster

@@ -17,6 +17,7 @@ use crate::identity::{
     DirectoryLock, Identity, IdentityError, IdentityPem, LiveIdentity, PEM_BYTES_MAX, write_private,
 };
 use crate::text;
+use qsfs_disk::spare;
 use qsfs_zstor::id::{ClientId, ClusterId};
 use serde::{Deserialize, Serialize};
 use std::env;
@@ -125,20 +126,39 @@ impl Context {
             env::var_os(CONTEXT_VARIABLE).map(PathBuf::from),
             env::var_os("XDG_CONFIG_HOME").map(PathBuf::from),
             env::home_dir(),
-            Path::is_file,
+            |path| {
+                if !path.exists() {
+                    // The owner may have deleted the file, whose spare copy has the key too.
+                    update_spare(path);
+                }
+                path.is_file()
+            },
         )
     }
 
     /// Reads a file.
     pub fn load(path: &Path) -> Result<Self, ContextError> {
+        let is_usable = |bytes: &[u8]| {
+            Self::parse(path, &text::decode(bytes))
+                .is_ok_and(|found| found.identity.has_intact_ca())
+        };
+        let is_small = fs::metadata(path).map_or(true, |file| file.len() <= CONTEXT_BYTES_MAX);
+        let checked = (is_small && has_spare(path)).then(|| spare::read(path, is_usable));
+        let text = match checked {
+            Some(Ok(bytes)) => text::decode(&Zeroizing::new(bytes)),
+            _ => read(path, CONTEXT_BYTES_MAX)?,
+        };
+        Self::parse(path, &text)
+    }
+
+    fn parse(path: &Path, text: &str) -> Result<Self, ContextError> {
         let malformed = |reason: String| ContextError::Malformed {
             path: path.to_owned(),
             reason,
         };
-        let text = read(path, CONTEXT_BYTES_MAX)?;
-        let file: ContextFile = toml::from_str(&text)
+        let file: ContextFile = toml::from_str(text)
             // The text is tidied only if it does not parse, because tidying could change a path.
-            .or_else(|error| toml::from_str(&text::tidy(&text)).map_err(|_| error))
+            .or_else(|error| toml::from_str(&text::tidy(text)).map_err(|_| error))
             // The full error would quote the line, which may contain the key.
             .map_err(|error| malformed(error.message().to_owned()))?;
         if file.endpoints.is_empty() {
@@ -200,7 +220,9 @@ impl Context {
         if let Some(dir) = path.parent().filter(|dir| !dir.as_os_str().is_empty()) {
             fs::create_dir_all(dir).map_err(io)?;
         }
-        write_private(path, text.as_bytes()).map_err(io)
+        write_private(path, text.as_bytes()).map_err(io)?;
+        update_spare(path);
+        Ok(())
     }
 
     /// Reads the file, changes it and writes it if it differs, while other processes that call this wait.
@@ -314,6 +336,23 @@ impl Context {
         let client = MetadClient::with_timing(endpoints, identity, client, timing)?;
         let client = client.with_address_advice(self.address_files.advice());
         Ok(client.with_address_files(&self.address_files))
+    }
+}
+
+/// Only the cluster files in the directories of QSFS have a spare copy. Nobody expects a second copy of a key beside a
+/// file that is exported or passed on.
+fn has_spare(path: &Path) -> bool {
+    let is_own = |dir: &Path| {
+        dir.file_name()
+            .is_some_and(|name| name == "qsfs" || name == "qsfs-mirror")
+    };
+    path.ends_with("cluster.toml") && path.ancestors().skip(1).take(2).any(is_own)
+}
+
+/// Brings the spare copy of a cluster file up to date after the file was written or removed.
+pub(crate) fn update_spare(path: &Path) {
+    if has_spare(path) {
+        spare::update(path);
     }
 }
 

@@ -49,6 +49,7 @@ pub fn report() -> ProcessReport {
         pid: std::process::id(),
         version: version().to_owned(),
         clock_ms: crate::clock::now_ms(),
+        repaired_file: qsfs_disk::repair_notes::newest().map(|path| path.display().to_string()),
         ..OWN.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 }

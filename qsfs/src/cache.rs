@@ -4,6 +4,7 @@ mod export;
 pub(crate) mod fenced_data;
 pub(crate) mod forks;
 pub(crate) mod pins;
+mod set_aside;
 mod stranded;
 mod write_behind;
 
@@ -48,6 +49,8 @@ pub(crate) enum CacheCommand {
     Export(export::ExportArguments),
     /// Give up the changes that a takeover has left stranded
     Discard(stranded::DiscardArguments),
+    /// Keep the unpushed changes of a damaged state directory aside, so that its mount can start
+    SetAside(set_aside::SetAsideArguments),
     /// Delete local copies of committed data, and drop the kernel's cached pages
     Evict {
         /// Directory inside the mount
@@ -68,6 +71,7 @@ pub(crate) async fn run(command: &CacheCommand, cluster: &ClusterChoice) -> anyh
         CacheCommand::Unpin { path } => pins::unpin(path).await,
         CacheCommand::Export(arguments) => export::run(arguments, cluster).await,
         CacheCommand::Discard(arguments) => stranded::discard(arguments, cluster).await,
+        CacheCommand::SetAside(arguments) => set_aside::run(arguments),
         CacheCommand::Status {
             state_dir: Some(state_dir),
             json,

@@ -358,6 +358,7 @@ impl QsfsCommand {
                 | CacheCommand::Evict { .. }
                 | CacheCommand::Warm(_)
                 | CacheCommand::Pin(_)
+                | CacheCommand::SetAside(_)
                 | CacheCommand::Unpin { .. },
             )
             | Self::Explain { .. }

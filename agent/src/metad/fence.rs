@@ -4,6 +4,7 @@
 use crate::AgentError;
 use crate::metad::retention::RetentionMemory;
 use qsfs_disk::atomic_file::{self, FileMode};
+use qsfs_disk::spare;
 use qsfs_proto::api::{MetadError, ProcessReport};
 use qsfs_proto::client::MetadClient;
 use qsfs_proto::process::{self, AGENT_REPORT_INTERVAL};
@@ -23,11 +24,13 @@ pub(crate) async fn fetch_names(data: &Path, client: &MetadClient) -> Result<(),
         Err(MetadError::Invalid(_)) => return Ok(()),
         names => names?.join("\n"),
     };
-    Ok(atomic_file::replace(
-        &data.join(NAMES_FILE),
-        names.as_bytes(),
-        FileMode::Private,
-    )?)
+    Ok(save_names(&data.join(NAMES_FILE), &names)?)
+}
+
+fn save_names(path: &Path, names: &str) -> Result<(), atomic_file::ReplaceError> {
+    atomic_file::replace(path, names.as_bytes(), FileMode::Private)?;
+    spare::update(path);
+    Ok(())
 }
 
 /// The names of the fenced clients, and the file that stores them, one per line.
@@ -39,7 +42,7 @@ pub(crate) struct FencedClients {
 impl FencedClients {
     pub(crate) fn load(data: &Path) -> Result<Self, AgentError> {
         let path = data.join(NAMES_FILE);
-        let bytes = match std::fs::read(&path) {
+        let bytes = match spare::read(&path, |bytes| !bytes.contains(&0)) {
             Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
             read => read.map_err(AgentError::io("read", &path))?,
         };
@@ -85,11 +88,7 @@ impl FencedClients {
                 let names: BTreeSet<String> = listed.iter().cloned().collect();
                 if *self.names.borrow() != names {
                     self.names.send_replace(names);
-                    if let Err(error) = atomic_file::replace(
-                        &self.path,
-                        listed.join("\n").as_bytes(),
-                        FileMode::Private,
-                    ) {
+                    if let Err(error) = save_names(&self.path, &listed.join("\n")) {
                         tracing::warn!(%error, "cannot save the names of the fenced clients");
                     }
                     // Report again at once, so that metad learns that this agent refuses the new clients.

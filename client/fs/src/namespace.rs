@@ -346,6 +346,12 @@ impl Namespace {
         self.advanced.notify_one();
     }
 
+    /// Whether a read has met damage in the namespace's files. The next [`Namespace::open`] then fails.
+    #[doc(hidden)]
+    pub fn is_damaged(&self) -> bool {
+        self.table.damage().is_set()
+    }
+
     /// Removes the namespace's files, so that the next [`Namespace::open`] creates an empty one.
     pub fn reset(dir: &Path) -> Result<(), NamespaceError> {
         match std::fs::remove_dir_all(dir) {

@@ -93,11 +93,13 @@ pub struct Recovered {
     pub report: RecoveryReport,
 }
 
-/// Returns the datafiles in a state directory, and the datafiles that its unpushed journals refer to. Blocking.
+/// Returns the datafiles in a state directory, and the datafiles that its unpushed journals refer to. Repairs
+/// these journals first. Blocking.
 pub(crate) fn local_datafiles(
     media: &Arc<dyn Media>,
     dir: &StateDir,
 ) -> Result<BTreeSet<DatafileId>, MountError> {
+    crate::store::parity::repair_for_start(media, dir)?;
     let mut all = BTreeSet::new();
     for name in local_names(media, dir)? {
         all.insert(name.id);

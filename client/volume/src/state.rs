@@ -4,6 +4,8 @@ use crate::error::MountError;
 use crate::store::layout::StateDir;
 use nix::fcntl::{Flock, FlockArg};
 use qsfs_disk::atomic_file::{self, FileMode};
+use qsfs_disk::media::{DiskMedia, is_unreadable};
+use qsfs_disk::{repair_notes, spare};
 use qsfs_proto::api::Volume;
 use qsfs_zstor::id::{ClientId, ClusterId, Epoch, VolumeId, VolumeName};
 use serde::{Deserialize, Serialize};
@@ -121,6 +123,24 @@ impl ClientFile {
         self.began_anew = began_anew;
     }
 
+    /// Corrects an id that differs from the expected one in a single digit. Ids are random, so that is damage, and not
+    /// another cluster or volume.
+    pub(crate) fn correct_ids(&mut self, dir: &StateDir, cluster: ClusterId, volume: VolumeId) {
+        for (found, wanted) in [
+            (&mut self.cluster, cluster.to_string()),
+            (&mut self.volume_id, volume.to_string()),
+        ] {
+            let differing = found
+                .bytes()
+                .zip(wanted.bytes())
+                .filter(|(one, other)| one != other);
+            if found.len() == wanted.len() && differing.count() == 1 {
+                *found = wanted;
+                repair_notes::note(&DiskMedia, &dir.client_file(), "an id in it was corrected");
+            }
+        }
+    }
+
     /// Fails if the state directory belongs to another cluster or volume.
     pub fn check(
         &self,
@@ -149,11 +169,23 @@ impl ClientFile {
     /// Reads the file; `None` if it does not exist.
     pub fn load(dir: &StateDir) -> Result<Option<Self>, MountError> {
         let path = dir.client_file();
-        match std::fs::read_to_string(&path) {
+        let is_usable = |text: &str| {
+            toml::from_str::<Self>(text).is_ok_and(|file| {
+                file.client.parse::<ClientId>().is_ok()
+                    && file.cluster.parse::<ClusterId>().is_ok()
+                    && file.volume_id.parse::<VolumeId>().is_ok()
+            })
+        };
+        match spare::read_to_string(&path, is_usable) {
             Ok(text) => toml::from_str(&text)
                 .map(Some)
                 .map_err(|error| malformed(&path, error.message())),
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
+            Err(error)
+                if error.kind() == std::io::ErrorKind::InvalidData || is_unreadable(&error) =>
+            {
+                Err(malformed(&path, &error.to_string()))
+            }
             Err(error) => Err(io("read", &path, &error)),
         }
     }
@@ -164,7 +196,9 @@ impl ClientFile {
         let text =
             toml::to_string_pretty(self).map_err(|error| malformed(&path, &error.to_string()))?;
         atomic_file::replace(&path, text.as_bytes(), FileMode::Umask)
-            .map_err(|error| io("write", &path, &error.source))
+            .map_err(|error| io("write", &path, &error.source))?;
+        spare::update(&path);
+        Ok(())
     }
 }
 
@@ -199,14 +233,24 @@ pub fn set_aside_deleted(dir: &StateDir, volume: VolumeId) -> Result<PathBuf, Mo
             _ => {}
         }
     }
+    spare::update(&dir.client_file());
     Ok(target)
+}
+
+/// Says how to go on with a state directory that is damaged beyond repair.
+pub(crate) fn way_on(root: Option<&Path>) -> String {
+    format!(
+        "Restore the file if you can. Otherwise stop the mount, and run `qsfs cache set-aside --state-dir {} --apply`. \
+         The next mount then has all that has reached the cluster, and keeps the unpushed changes for an export",
+        root.unwrap_or(Path::new(".")).display()
+    )
 }
 
 fn malformed(path: &Path, reason: &str) -> MountError {
     MountError::StateFile {
         step: "parse",
         path: path.to_owned(),
-        reason: format!("{reason}; move the state directory away and mount with the recovery kit"),
+        reason: format!("{reason}. {}", way_on(path.parent())),
     }
 }
 
@@ -283,6 +327,23 @@ fn lock_file(dir: &StateDir, mut file: File) -> Result<StateLock, MountError> {
 mod tests {
     #![expect(clippy::unwrap_used, reason = "tests")]
     use super::*;
+
+    /// One flipped bit in an id got the advice to choose another state directory, which left the unpushed work behind.
+    #[test]
+    fn an_id_with_one_wrong_digit_is_corrected_and_a_foreign_id_is_not() {
+        let temp = tempfile::tempdir().unwrap();
+        let dir = StateDir::new(temp.path());
+        let cluster = ClusterId::from_bytes([1; 16]);
+        let volume = VolumeId::from_bytes([2; 16]);
+        let client = ClientId::from_bytes([3; 16]);
+        let mut file = ClientFile::new(client, cluster, volume, &"v".parse().unwrap());
+        file.cluster.replace_range(..1, "4");
+        file.correct_ids(&dir, cluster, volume);
+        file.check(&dir, cluster, volume).unwrap();
+        let other = VolumeId::from_bytes([6; 16]);
+        file.correct_ids(&dir, cluster, other);
+        file.check(&dir, cluster, other).unwrap_err();
+    }
 
     #[test]
     fn a_second_mount_and_a_foreign_volume_are_refused() {

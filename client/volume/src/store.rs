@@ -15,6 +15,7 @@
 //! - After a failed fsync the store stops until everything that may be lost was written and synced again
 //!   (`store/resume.rs`).
 //! - Bytes are returned only if the checksum of their page verifies.
+//! - One damaged page of an unpushed datafile is rebuilt from its parity (`store/parity.rs`).
 //! - After a crash the store holds a prefix of the operations that were done ([`open`]).
 
 pub mod append;
@@ -29,6 +30,7 @@ pub(crate) mod ids;
 pub mod layout;
 pub mod open;
 pub mod pages;
+pub(crate) mod parity;
 pub(crate) mod received;
 mod resume;
 pub(crate) mod saved_records;
@@ -403,8 +405,12 @@ impl LocalStore {
         buf: &mut [u8],
     ) -> Result<bool, StoreError> {
         let at = (offset, buf.len());
-        self.read_verified(id, offset, buf)
-            .inspect_err(|error| self.note_unreadable(id, at, error))
+        let mut read = self.read_verified(id, offset, buf);
+        if read.is_err() && !self.is_known_unreadable(id) {
+            self.repair_unpushed(id);
+            read = self.read_verified(id, offset, buf);
+        }
+        read.inspect_err(|error| self.note_unreadable(id, at, error))
     }
 
     /// Whether the local disk has a data datafile up to this offset. The bytes are not verified.
@@ -512,6 +518,7 @@ impl LocalStore {
                 .rename(&from, &to)
                 .map_err(|source| io_error("rename", &from, source))?;
             self.catalog.set_pushed(*id);
+            parity::remove(&*self.media, &self.dir, *id);
         }
         self.events.send(StoreEvent::Committed);
         let dir = self.dir.datafiles();
@@ -572,6 +579,9 @@ impl LocalStore {
             self.counters
                 .damaged_dropped
                 .fetch_add(1, Ordering::Relaxed);
+        }
+        if file.name.stage != Stage::Pushed {
+            parity::remove(&*self.media, &self.dir, id);
         }
         let mut paths = vec![self.path_of(file)];
         if file.name.stream == Stream::Data {
@@ -638,7 +648,8 @@ impl Drop for LocalStore {
 }
 
 const UNCOMMITTED: &str = "it is not committed yet, so no shard can replace it; copy what else is needed, then \
-     move the state directory away and mount again with the recovery kit to continue from the last push";
+     stop the mount, and run `qsfs cache set-aside --state-dir DIR --apply` for its state directory. The next mount \
+     then has all that has reached the cluster, and keeps the unpushed changes for an export";
 
 fn read_error(error: LocalReadError, advice: &str) -> StoreError {
     match error {

@@ -9,6 +9,7 @@ use clap::ValueEnum;
 use qsfs_admin::address::{self, DaemonAddresses};
 use qsfs_admin::internal::{AGENT_PORT, METAD_PORT, ParseError};
 use qsfs_disk::atomic_file::{self, FileMode};
+use qsfs_disk::spare;
 use qsfs_metad::node::datadir::DataDir;
 use qsfs_web::HttpAddress;
 use qsfs_zstor::id::{LocationName, VolumeId, VolumeName};
@@ -161,7 +162,7 @@ impl Machine {
     pub(super) fn read(data: &Path) -> anyhow::Result<Option<Self>> {
         let path = data.join(FILE_NAME);
         let failed = || format!("reading {}", path.display());
-        let bytes = match std::fs::read(&path) {
+        let bytes = match spare::read(&path, Self::is_written_so) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
             read => read.with_context(failed)?,
         };
@@ -175,6 +176,17 @@ impl Machine {
                 .or(saved.mount_as),
             ..saved
         }))
+    }
+
+    /// Whether a set-up could have written these bytes. A damaged name of a field is no error when the file is read.
+    fn is_written_so(bytes: &[u8]) -> bool {
+        let text = qsfs_proto::text::decode(bytes);
+        let machine = toml::from_str::<Self>(&text).ok();
+        let known = machine.and_then(|machine| toml::Table::try_from(machine).ok());
+        let found = text.parse::<toml::Table>().ok();
+        known
+            .zip(found)
+            .is_some_and(|(known, found)| found.keys().all(|key| known.contains_key(key)))
     }
 
     /// Takes name, location and address from the metadata node of this machine.
@@ -200,11 +212,10 @@ impl Machine {
             "# Written by `qsfs init` or `qsfs join`. To change it, repeat that command.\n{}",
             toml::to_string(self)?
         );
-        Ok(atomic_file::replace(
-            &self.data.join(FILE_NAME),
-            text.as_bytes(),
-            FileMode::Private,
-        )?)
+        let path = self.data.join(FILE_NAME);
+        atomic_file::replace(&path, text.as_bytes(), FileMode::Private)?;
+        spare::update(&path);
+        Ok(())
     }
 
     /// Notes the name that the volume has in the cluster. Services and directories keep their names.

@@ -384,7 +384,9 @@ impl Setup {
         if !has_joined.with_context(|| format!("reading {}", identity.display()))? {
             // An attempt that got no certificate has left only its options, which may have been the mistake.
             drop(std::fs::remove_dir_all(identity));
-            drop(std::fs::remove_file(machine.agent_dir().join("agent.toml")));
+            let config = machine.agent_dir().join("agent.toml");
+            drop(std::fs::remove_file(&config));
+            qsfs_disk::spare::update(&config);
         }
         let addresses = machine.agent_addresses();
         let backends = machine.backends.iter().map(|backend| BackendSpec {

@@ -4,6 +4,7 @@ use crate::destination::Destination;
 use anyhow::{Context as _, anyhow, bail, ensure};
 use clap::Args;
 use qsfs_admin::internal::parse_duration;
+use qsfs_disk::spare;
 use qsfs_proto::clock::millis;
 use qsfs_proto::identity::write_private;
 use serde::{Deserialize, Serialize};
@@ -164,7 +165,9 @@ impl NotifyChange {
         }
         let file = data.join(FILE);
         write_private(&file, toml::to_string(&new)?.as_bytes())
-            .with_context(|| format!("writing {}", file.display()))
+            .with_context(|| format!("writing {}", file.display()))?;
+        spare::update(&file);
+        Ok(())
     }
 
     /// Returns the options as environment variables for another process, which keeps them out of process lists.
@@ -191,7 +194,8 @@ impl NotifyChange {
 impl NotifySettings {
     pub(crate) fn load(data: &Path) -> anyhow::Result<Self> {
         let file = data.join(FILE);
-        let text = match std::fs::read_to_string(&file) {
+        let is_usable = |text: &str| toml::from_str::<Self>(text).is_ok();
+        let text = match spare::read_to_string(&file, is_usable) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Self::default()),
             read => read.with_context(|| format!("reading {}", file.display()))?,
         };

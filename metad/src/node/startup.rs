@@ -1,5 +1,7 @@
 //! Opens the log and the state of a data directory and starts Raft on them.
 
+mod sole_voter;
+
 use super::NodeError;
 use super::datadir::{DataDir, NodeFile};
 use super::membership::rejoin;
@@ -24,7 +26,11 @@ pub(crate) struct Core {
     pub(crate) log: LogStore,
 }
 
-/// Opens the data directory. If its log or state is damaged, the node first rejoins the cluster as a new member.
+/// A sole voter repairs one damaged file after the other, and has no more than this many that it can repair.
+const REPAIRS_MAX: usize = 4;
+
+/// Opens the data directory. If its log or state is damaged beyond repair, the node first rejoins the cluster as a new
+/// member.
 pub(super) async fn open_or_rejoin(
     dir: &DataDir,
     node: NodeFile,
@@ -35,12 +41,13 @@ pub(super) async fn open_or_rejoin(
 ) -> Result<(NodeFile, LiveIdentity, Core), NodeError> {
     if !dir.is_renewing() {
         let identity = LiveIdentity::new(identity);
-        match start(dir, &node, &identity).await {
+        match start_or_repair(dir, &node, &identity).await {
             Ok(core) => return Ok((node, identity, core)),
             Err(error) if rejoin::is_damage(&error) => {
                 tracing::error!(
                     metad = %node.id, %error,
-                    "the log or state is damaged; this metad rejoins the cluster"
+                    "the log or state is damaged; this metad rejoins the cluster. If it was the only voter of two \
+                     homes, run `qsfs takeover --apply` at the other home"
                 );
                 dir.begin_renewal(&error.to_string())?;
             }
@@ -51,6 +58,33 @@ pub(super) async fn open_or_rejoin(
     let identity = LiveIdentity::new(identity);
     let core = start(dir, &node, &identity).await?;
     Ok((node, identity, core))
+}
+
+/// Starts Raft. If that fails because of damage that a sole voter can repair, repairs it and tries again.
+async fn start_or_repair(
+    dir: &DataDir,
+    node: &NodeFile,
+    identity: &LiveIdentity,
+) -> Result<Core, NodeError> {
+    for _ in 0..REPAIRS_MAX {
+        let error = match start(dir, node, identity).await {
+            Err(error) if rejoin::is_damage(&error) => error,
+            started => return started,
+        };
+        let path = dir.path().to_owned();
+        let id = node.id;
+        let repairing = tokio::task::spawn_blocking(move || {
+            match sole_voter::repair(&Environment::real(), &path, id, &error) {
+                Ok(true) => Ok(()),
+                // A full disk, for one, is no reason to give the node up.
+                Err(other) if !rejoin::is_damage(&other) => Err(other),
+                Ok(false) | Err(_) => Err(error),
+            }
+        });
+        let repaired = repairing.await;
+        repaired.map_err(|error| NodeError::Raft(error.to_string()))??;
+    }
+    start(dir, node, identity).await
 }
 
 /// Keeps the addresses of this node and its peers on disk, so that it can rejoin them if its log and state are damaged.
@@ -96,14 +130,18 @@ pub(crate) async fn start(
     let environment = Environment::real();
     let took_part = dir.took_part()?;
     let network = Network::new(Transport::Tls(identity.into()), node.id);
-    start_with(
+    let core = start_with(
         &environment,
         dir.path(),
         (node.cluster, node.id),
         took_part,
         network,
     )
-    .await
+    .await?;
+    let log = core.log.clone();
+    let kept = environment::run_blocking(&environment.work, move || log.keep_parity()).await;
+    kept.map_err(|error| NodeError::Raft(error.to_string()))?;
+    Ok(core)
 }
 
 /// [`start`] with a given environment and network, as simulations need it.
@@ -139,7 +177,7 @@ pub(crate) async fn start_with(
 }
 
 /// Opens the log and state of a stopped node. An incomplete log is returned with its error: such a node must not vote,
-/// but its data may be all that is left.
+/// but its data may be all that is left. A damaged log ends before the first lost entry that the state lacks.
 pub(crate) fn open_stopped(
     path: &Path,
     cluster: ClusterId,
@@ -149,7 +187,24 @@ pub(crate) fn open_stopped(
         short.get_or_insert(error);
         Ok(())
     };
-    let (log, machine) = open_with(&Environment::real(), path, cluster, true, &mut note)?;
+    let environment = Environment::real();
+    let (log, machine) = match open_with(&environment, path, cluster, true, &mut note) {
+        Err(NodeError::Log(error)) if error.is_damage() => {
+            let machine = StateMachine::open_on(&environment, path)?;
+            let applied = machine.raft_row().applied;
+            let log = LogStore::open_after(&environment, &path.join("log"), applied, &mut note)?;
+            log.check_complete().or_else(&mut note)?;
+            log.check_vote(true).or_else(&mut note)?;
+            check_cluster(path, cluster, &log, &machine)?;
+            machine.catch_up(log.bounds().0)?;
+            if log.bounds().0.is_none() && log.genesis()?.is_none() {
+                // Not even the creation of the cluster is left.
+                return Err(error.into());
+            }
+            (log, machine)
+        }
+        opened => opened?,
+    };
     Ok((log, machine, short))
 }
 
@@ -184,6 +239,28 @@ fn open_with(
     log.check_complete().or_else(&mut *short)?;
     log.check_vote(took_part)?;
     let machine = StateMachine::open_on(environment, path)?;
+    check_cluster(path, cluster, &log, &machine)?;
+    machine.catch_up(log.bounds().0)?;
+    if let Some(applied) = machine.raft_row().applied {
+        // Entries that came with a snapshot were never in this log.
+        if !machine.is_covered_by_snapshot()? {
+            log.check_covers(applied).or_else(&mut *short)?;
+        }
+        log.discard_conflicting(applied)?;
+    }
+    log.restore_commit_index(
+        machine.raft_row().applied,
+        environment.sizes.applied_at_once,
+    );
+    Ok((log, machine))
+}
+
+fn check_cluster(
+    path: &Path,
+    cluster: ClusterId,
+    log: &LogStore,
+    machine: &StateMachine,
+) -> Result<(), NodeError> {
     let found = machine.read(|state| state.cluster());
     let found = found
         .map_err(StateMachineError::from)?
@@ -198,17 +275,5 @@ fn open_with(
             });
         }
     }
-    machine.catch_up(log.bounds().0)?;
-    if let Some(applied) = machine.raft_row().applied {
-        // Entries that came with a snapshot were never in this log.
-        if !machine.is_covered_by_snapshot()? {
-            log.check_covers(applied).or_else(&mut *short)?;
-        }
-        log.discard_conflicting(applied)?;
-    }
-    log.restore_commit_index(
-        machine.raft_row().applied,
-        environment.sizes.applied_at_once,
-    );
-    Ok((log, machine))
+    Ok(())
 }

@@ -19,6 +19,7 @@ mod outages;
 mod pauses;
 mod record_scan;
 mod recovery;
+mod repaired_files;
 mod retention;
 mod safe_state;
 mod second_home;
@@ -228,6 +229,11 @@ pub(super) async fn gather(
     }
     view.findings
         .extend(gaps.into_iter().map(|gap| gap.finding));
+    let repaired = memory.with_term(|term| {
+        let others = repaired_files::current(term.processes.values(), wall_ms);
+        repaired_files::find(others.chain(nodes.iter().flatten().map(|info| &info.process)))
+    });
+    view.findings.extend(repaired.unwrap_or_default());
     let capacity = ClusterCapacity::new(&state.sites, &state.backends, &view.facts);
     let room_bytes = state
         .main_policy

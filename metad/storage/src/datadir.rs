@@ -15,6 +15,7 @@
 //! - `renewing`: log and state are damaged and must not be opened again (`node/membership/rejoin.rs`), or a recovery or
 //!   a change of the certificate authority is in progress.
 //! - `damaged/`: the files set aside by the newest renewal, and those of a former node that had lost its `node.toml`.
+//! - `NAME.spare`, `last-repair`: the [spare copy](spare) of a small file, and the note of a repair.
 //! - `recovered.backup`: the data of the only survivor while its directory is rebuilt (`disaster_recovery.rs`).
 
 use crate::durable;
@@ -22,6 +23,7 @@ use crate::error::NodeError;
 use crate::log::LogError;
 use qsfs_disk::atomic_file::{self, FileMode};
 use qsfs_disk::media::{DiskMedia, Media, MediaLock};
+use qsfs_disk::{repair_notes, spare};
 use qsfs_proto::api::{Role, Secret};
 use qsfs_proto::ca::CertificateAuthority;
 use qsfs_proto::identity::{CA_FILE, Identity};
@@ -54,6 +56,9 @@ const RECOVERING: &str = "recovered from one survivor";
 pub const FOLLOWING: &str = "qsfs certificate follow";
 /// Directories with the node's log and state, which a renewal replaces.
 const MEMORY: [&str; 3] = ["log", "state", "snapshot"];
+/// The way on for an only node that has lost a file together with its spare copy.
+const WITHOUT_PEERS: &str = "If there is no other metad, move this data directory away, and rebuild it from the data \
+    disks with `qsfs recover --from-backends`";
 const LAYOUT_VERSION: u32 = 1;
 
 /// Content of `node.toml`: the identity of the node. Everything else is in the log.
@@ -164,7 +169,9 @@ impl DataDir {
         let foreign = fs::read_dir(path)
             .map_err(io("list", path))?
             .filter_map(|entry| entry.ok()?.file_name().into_string().ok())
-            .find(|name| !OWN_NAMES.contains(&name.as_str()) && name != "lost+found");
+            .find(|name| {
+                !OWN_NAMES.contains(&name.trim_end_matches(".spare")) && name != "lost+found"
+            });
         match foreign {
             Some(name) => Err(NodeError::NotEmpty {
                 path: path.to_owned(),
@@ -238,9 +245,8 @@ impl DataDir {
         ca_key: &Secret,
     ) -> Result<(), NodeError> {
         identity.save(&self.path.join(IDENTITY_DIR))?;
-        self.write_private(CA_KEY_FILE, ca_key.0.as_bytes())?;
-        let text = toml::to_string(node).expect("plain fields always encode");
-        self.write_private(NODE_FILE, text.as_bytes())
+        self.save_authority_key(ca_key)?;
+        Self::save_node(&self.path, node)
     }
 
     /// Stores the given addresses in the node file; `None` keeps an address as it is. The caller must have locked the
@@ -261,10 +267,16 @@ impl DataDir {
         if new == old {
             return Ok(());
         }
+        Self::save_node(dir, &new)
+    }
+
+    fn save_node(dir: &Path, node: &NodeFile) -> Result<(), NodeError> {
         let path = dir.join(NODE_FILE);
-        let text = toml::to_string(&new).expect("plain fields always encode");
+        let text = toml::to_string(node).expect("plain fields always encode");
         atomic_file::replace(&path, text.as_bytes(), FileMode::Private)
-            .map_err(|error| io("write", &path)(error.source))
+            .map_err(|error| io("write", &path)(error.source))?;
+        spare::update(&path);
+        Ok(())
     }
 
     /// Removes the node file of a node that never ran, so that another node can be created there.
@@ -284,7 +296,8 @@ impl DataDir {
 
     fn read_node_in(dir: &Path) -> Result<Option<NodeFile>, NodeError> {
         let path = dir.join(NODE_FILE);
-        let text = match fs::read_to_string(&path) {
+        let is_usable = |text: &str| toml::from_str::<NodeFile>(text).is_ok();
+        let text = match spare::read_to_string(&path, is_usable) {
             // Report a missing node only if the file certainly does not exist: a user without read permission must not
             // be told to create another node.
             Err(error)
@@ -319,6 +332,11 @@ impl DataDir {
 
     /// Loads the node with its identity and certificate authority, and checks that they match.
     pub fn load(&self) -> Result<(NodeFile, Identity, CertificateAuthority), NodeError> {
+        // The status reports these repairs through this process. The parent has the files of the whole machine.
+        for dir in ["log", "state", ".."] {
+            let dir = self.path.join(dir);
+            repair_notes::look_in(&dir.canonicalize().unwrap_or(dir));
+        }
         self.repair_identity()?;
         Self::read(&self.path)
     }
@@ -333,10 +351,10 @@ impl DataDir {
         let Some(node) = self.read_node()? else {
             return Ok(());
         };
-        let read = |path: PathBuf| fs::read_to_string(path).ok();
-        let pem = read(dir.join(CA_FILE)).zip(read(self.path.join(CA_KEY_FILE)));
-        let authority =
-            pem.and_then(|(ca, key)| CertificateAuthority::from_pem(&ca, &Secret(key)).ok());
+        let authority = fs::read_to_string(dir.join(CA_FILE)).ok().and_then(|ca| {
+            let key = read_authority_key(&self.path, &ca).ok()?;
+            CertificateAuthority::from_pem(&ca, &key).ok()
+        });
         match authority.filter(|authority| authority.cluster() == node.cluster) {
             Some(authority) => {
                 tracing::warn!(
@@ -350,7 +368,7 @@ impl DataDir {
                 path: dir,
                 reason: format!(
                     "{error}; copy {CA_FILE} and {CA_KEY_FILE} from another metad of the cluster; the rest is then \
-                     created again"
+                     created again. {WITHOUT_PEERS}"
                 ),
             }),
         }
@@ -374,12 +392,13 @@ impl DataDir {
             });
         }
         let key_path = dir.join(CA_KEY_FILE);
-        let key = fs::read_to_string(&key_path).map_err(io("read", &key_path))?;
-        let authority = CertificateAuthority::from_pem(identity.ca_pem(), &Secret(key));
+        let key = read_authority_key(dir, identity.ca_pem()).map_err(io("read", &key_path))?;
+        let authority = CertificateAuthority::from_pem(identity.ca_pem(), &key);
         let authority = authority.map_err(|error| NodeError::Malformed {
             path: key_path,
             reason: format!(
-                "{error}; all metads of a cluster have the same key: copy it from another one's data directory"
+                "{error}; all metads of a cluster have the same key: copy it from another one's data directory. \
+                 {WITHOUT_PEERS}"
             ),
         })?;
         Ok((node, identity, authority))
@@ -392,13 +411,13 @@ impl DataDir {
 
     /// [`Self::peers`] without the lock.
     pub fn peers_of(dir: &Path) -> Result<Vec<String>, NodeError> {
-        let peers = durable::load(&DiskMedia, &dir.join(PEERS_FILE));
+        let peers = durable::load_with_spare(&DiskMedia, &dir.join(PEERS_FILE));
         Ok(peers.map_err(LogError::from)?.unwrap_or_default())
     }
 
     /// Stores the addresses of the other metads. Only a node that takes part knows them, so it is no longer new.
     pub fn keep_peers(path: &Path, peers: &[String]) -> Result<(), NodeError> {
-        let stored = durable::store(&DiskMedia, &path.join(PEERS_FILE), &peers);
+        let stored = durable::store_with_spare(&DiskMedia, &path.join(PEERS_FILE), &peers);
         stored.map_err(LogError::from)?;
         remove_file(&path.join(NEW_FILE))
     }
@@ -437,7 +456,9 @@ impl DataDir {
     /// loaded.
     #[doc(hidden)]
     pub fn save_authority_key(&self, key: &Secret) -> Result<(), NodeError> {
-        self.write_private(CA_KEY_FILE, key.0.as_bytes())
+        self.write_private(CA_KEY_FILE, key.0.as_bytes())?;
+        spare::update(&self.path.join(CA_KEY_FILE));
+        Ok(())
     }
 
     /// Whether a recovery was started and not finished.
@@ -487,8 +508,7 @@ impl DataDir {
     /// Stores the identity of the new node and removes the mark of the renewal or recovery.
     pub fn become_node(&self, new: &NodeFile, identity: &Identity) -> Result<(), NodeError> {
         identity.save(&self.path.join(IDENTITY_DIR))?;
-        let text = toml::to_string(new).expect("plain fields always encode");
-        self.write_private(NODE_FILE, text.as_bytes())?;
+        Self::save_node(&self.path, new)?;
         remove_file(&self.path.join(RENEWING_FILE))?;
         fs::File::open(&self.path)
             .and_then(|dir| dir.sync_all())
@@ -511,14 +531,24 @@ impl DataDir {
     }
 }
 
+fn read_authority_key(dir: &Path, ca_pem: &str) -> std::io::Result<Secret> {
+    let is_usable =
+        |key: &str| CertificateAuthority::from_pem(ca_pem, &Secret(key.to_owned())).is_ok();
+    spare::read_to_string(&dir.join(CA_KEY_FILE), is_usable).map(Secret)
+}
+
+/// Removes a file and its spare copy.
 fn remove_file(path: &Path) -> Result<(), NodeError> {
+    // Most files have none.
+    drop(fs::remove_file(spare::path_of(path)));
     match fs::remove_file(path) {
         Err(error) if error.kind() != ErrorKind::NotFound => Err(io("remove", path)(error)),
         _ => Ok(()),
     }
 }
 
-const OWN_NAMES: [&str; 16] = [
+const OWN_NAMES: [&str; 17] = [
+    repair_notes::NOTE_FILE,
     TIME_FILE,
     "witnessed-time.new",
     USAGE_FILE,

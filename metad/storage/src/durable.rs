@@ -9,7 +9,7 @@
 //! They are replaced with [`atomic_file`], so after a crash a file has either the old or the new content.
 
 use qsfs_disk::atomic_file::{self, ReplaceError};
-use qsfs_disk::media::{Media, OpenMode};
+use qsfs_disk::media::{Media, OpenMode, is_unreadable};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::io;
@@ -33,7 +33,7 @@ pub enum DurableError {
         source: io::Error,
     },
     /// The content does not verify.
-    #[error("{path} is damaged ({reason}): this node must be rebuilt from its peers", path = path.display())]
+    #[error("{path} is damaged ({reason})", path = path.display())]
     Damaged {
         /// The damaged file.
         path: PathBuf,
@@ -58,6 +58,32 @@ pub fn store<T: Serialize>(media: &dyn Media, path: &Path, value: &T) -> Result<
     let mut content = crc32fast::hash(&rest).to_le_bytes().to_vec();
     content.extend_from_slice(&rest);
     Ok(atomic_file::replace_on(media, path, &content)?)
+}
+
+/// Like [`store`], for a file with a spare copy. That suits files of which an outdated content does no harm, and so
+/// not the vote.
+pub(crate) fn store_with_spare<T: Serialize>(
+    media: &dyn Media,
+    path: &Path,
+    value: &T,
+) -> Result<(), DurableError> {
+    store(media, path, value)?;
+    media.check_spare(path, &has_right_checksum);
+    Ok(())
+}
+
+/// Like [`load`], but first repairs the file from its spare copy.
+pub(crate) fn load_with_spare<T: DeserializeOwned>(
+    media: &dyn Media,
+    path: &Path,
+) -> Result<Option<T>, DurableError> {
+    media.check_spare(path, &has_right_checksum);
+    load(media, path)
+}
+
+fn has_right_checksum(content: &[u8]) -> bool {
+    let parts = content.split_first_chunk();
+    parts.is_some_and(|(crc, rest)| !rest.is_empty() && *crc == crc32fast::hash(rest).to_le_bytes())
 }
 
 /// Reads a file. `None` if it was never written.
@@ -85,12 +111,14 @@ pub fn load<T: DeserializeOwned>(
         return Err(damaged("its size is impossible"));
     }
     let mut content = vec![0; usize::try_from(bytes).expect("checked above")];
-    file.read_exact_at(&mut content, 0).map_err(fail("read"))?;
-    let (crc, rest) = content.split_at(4);
-    if crc != crc32fast::hash(rest).to_le_bytes() {
+    match file.read_exact_at(&mut content, 0) {
+        Err(error) if is_unreadable(&error) => return Err(damaged(&error.to_string())),
+        read => read.map_err(fail("read"))?,
+    }
+    if !has_right_checksum(&content) {
         return Err(damaged("its checksum is wrong"));
     }
-    let (length, body) = rest.split_at(4);
+    let (length, body) = content[4..].split_at(4);
     if length != u32::try_from(body.len()).unwrap_or(u32::MAX).to_le_bytes() {
         return Err(damaged("its length is wrong"));
     }

@@ -1,7 +1,7 @@
 //! The Raft log, in segments with the same append-only frame format as the datafiles of backends and clients.
 //!
 //! ```text
-//! log/vote   log/purged   log/reached   log/{segment:016x}.log ...
+//! log/vote   log/purged   log/reached   log/{segment:016x}.log   log/{segment:016x}.parity ...
 //! segment = frames: ENTRY (a log entry) | TRUNCATE (everything from this index on is void)
 //! ```
 //!
@@ -10,8 +10,9 @@
 //! - a segment is begun only when the previous one is durable, so only the last one can have a torn tail;
 //! - segments are deleted from the front only, after `purged` is durable;
 //! - an append is reported as flushed only when it is durable, except the appends of a leader ([`storage`]);
-//! - damage before the end is never cut off. The log then refuses to open, and the service restores the node from its
-//!   peers.
+//! - damage before the end is never cut off. One damaged page of a segment is rebuilt from its parity. If further
+//!   damage may have cost an entry that is not purged, the log refuses to open, and the service restores the node from
+//!   its peers.
 
 pub mod apply_after_sync;
 pub mod durable_end;

@@ -180,7 +180,8 @@ impl StateMachine {
     pub fn open_on(env: &Environment, dir: &Path) -> Result<Self, StateMachineError> {
         let state = make_dirs(env, dir)?;
         snapshot::remove_unfinished(&*env.media, dir)?;
-        let generation: u64 = durable::load(&*env.media, &state.join("current"))?.unwrap_or(0);
+        let generation: u64 =
+            durable::load_with_spare(&*env.media, &state.join("current"))?.unwrap_or(0);
         let opened = open_generation(env, &state, generation);
         let current = match opened {
             Ok(current) => current,

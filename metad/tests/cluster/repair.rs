@@ -6,7 +6,7 @@ use qsfs_proto::client::Timing;
 use qsfs_wait::until;
 
 /// A small change that is easy to count.
-async fn add_token(cluster: &Cluster, number: u8) {
+pub(super) async fn add_token(cluster: &Cluster, number: u8) {
     let create = Mutation::CreateToken {
         hash: [number; 32],
         role: Role::Client,
@@ -16,7 +16,7 @@ async fn add_token(cluster: &Cluster, number: u8) {
 }
 
 /// Number of tokens created by [`change`], as the leader sees it.
-async fn added(cluster: &Cluster) -> usize {
+pub(super) async fn added(cluster: &Cluster) -> usize {
     let tokens = cluster
         .until("the tokens", |c| async move { c.tokens().await.ok() })
         .await;
@@ -29,7 +29,7 @@ async fn member(cluster: &Cluster, address: &str) -> Option<Member> {
     members.into_iter().find(|member| member.address == address)
 }
 
-fn flip(path: &Path, at: impl Fn(usize) -> usize) {
+pub(super) fn flip(path: &Path, at: impl Fn(usize) -> usize) {
     let mut bytes = std::fs::read(path).unwrap();
     // The space after the last frame of a segment is preallocated zeros.
     let used = bytes.iter().rposition(|byte| *byte != 0).unwrap();
@@ -37,7 +37,12 @@ fn flip(path: &Path, at: impl Fn(usize) -> usize) {
     std::fs::write(path, bytes).unwrap();
 }
 
-fn segment(node: &Node) -> PathBuf {
+/// Without its parity, a flipped bit is as bad as the damage of several pages.
+pub(super) fn lose_parity(node: &Node) {
+    std::fs::remove_file(segment(node).with_extension("parity")).unwrap();
+}
+
+pub(super) fn segment(node: &Node) -> PathBuf {
     let mut found: Vec<_> = std::fs::read_dir(node.data.join("log"))
         .unwrap()
         .map(|entry| entry.unwrap().path())
@@ -66,7 +71,7 @@ async fn fill_logs(cluster: &Cluster) {
 /// How the node recovered from the damage.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Comes {
-    /// It rebuilt the state from its own log.
+    /// It repaired itself from its own files.
     Back,
     /// It rejoined the cluster under a new id.
     AsAnother,
@@ -108,11 +113,16 @@ async fn heals_after(damage: impl Fn(&Node), comes: Comes) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rot_in_the_middle_of_the_log_is_healed_by_the_peers() {
-    heals_after(
-        |node| flip(&segment(node), |used| used / 2),
-        Comes::AsAnother,
-    )
-    .await;
+    let rot = |node: &Node| {
+        lose_parity(node);
+        flip(&segment(node), |used| used / 2);
+    };
+    heals_after(rot, Comes::AsAnother).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn rot_in_one_page_of_the_log_is_healed_by_its_parity() {
+    heals_after(|node| flip(&segment(node), |used| used / 2), Comes::Back).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -158,6 +168,7 @@ async fn a_damaged_majority_answers_nothing() {
         node.kill();
     }
     for node in &cluster.nodes[1..] {
+        lose_parity(node);
         flip(&segment(node), |used| used / 2);
     }
     for node in &mut cluster.nodes {

@@ -364,11 +364,14 @@ async fn the_secret_of_a_token_is_on_no_disk_and_joins_one_key_once() {
             }
         }
     }
-    // The key of the certificate authority is only in its own file and next to the backup.
+    // The key of the certificate authority is only in its own file, in the spare copy of that file, and next to the backup.
     let key = std::fs::read(cluster.nodes[0].data.join("ca-key.pem")).unwrap();
     let body = key.split(|byte| *byte == b'\n').nth(1).unwrap();
     for (path, bytes) in &all {
-        let may = path.to_string_lossy().ends_with("ca-key.pem");
+        let may = path
+            .to_string_lossy()
+            .trim_end_matches(".spare")
+            .ends_with("ca-key.pem");
         assert_eq!(holds(bytes, body), may, "{}", path.display());
     }
 }

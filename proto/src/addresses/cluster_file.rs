@@ -82,7 +82,9 @@ pub(super) fn keep(path: &Path, cluster: ClusterId, learned: &LearnedAddresses) 
     let path = path.canonicalize()?;
     let _locked = DirectoryLock::parent_of(&path)?;
     match ParsedFile::read(&path, cluster)?.merged(learned) {
-        Some(text) => replace_content(&path, text.as_bytes()),
+        Some(text) => {
+            replace_content(&path, text.as_bytes()).inspect(|()| context::update_spare(&path))
+        }
         None => Ok(()),
     }
 }

@@ -6,12 +6,15 @@
 //! The key and the certificate cannot be replaced in one step. After a crash in between, the key of the certificate is
 //! in `key.pem.next`; [`Identity::load`] uses it when `key.pem` does not belong to the certificate, and ignores it
 //! otherwise. The same holds for the CA certificate. A directory that has a certificate is complete.
+//!
+//! Each of the three files has a [spare copy](spare), from which a load repairs it.
 
 use super::{Identity, IdentityError, IdentityPem, PEM_BYTES_MAX};
 use crate::api::Secret;
-use crate::text;
+use crate::{signatures, text, tls};
 use qsfs_disk::atomic_file::{self, FileMode};
 use qsfs_disk::media::DiskMedia;
+use qsfs_disk::spare;
 use std::fs;
 use std::io;
 use std::path::Path;
@@ -34,19 +37,54 @@ fn io_error(step: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Identi
 impl Identity {
     /// Loads an identity from a directory.
     pub fn load(dir: &Path) -> Result<Self, IdentityError> {
-        let with = |key: &str, ca: &str| {
-            Self::from_pem(IdentityPem {
-                certificate: read_pem(&dir.join(CERT_FILE))?,
-                key: Secret(read_pem(&dir.join(key))?),
-                ca: read_pem(&dir.join(ca))?,
-            })
+        let checked = [CERT_FILE, KEY_FILE, CA_FILE].map(|name| {
+            let is_usable = |bytes: &[u8]| {
+                let read = |other: &str| match other == name {
+                    true => Ok(decode_pem(bytes)),
+                    false => read_pem(&dir.join(other)),
+                };
+                Self::from_files(read, KEY_FILE, CA_FILE).is_ok_and(|found| found.has_intact_ca())
+            };
+            let path = dir.join(name);
+            let is_too_long =
+                fs::metadata(&path).is_ok_and(|file| file.len() > PEM_BYTES_MAX as u64);
+            (
+                name,
+                (!is_too_long)
+                    .then(|| spare::read(&path, is_usable).ok())
+                    .flatten(),
+            )
+        });
+        let read = |name: &str| match checked.iter().find(|(other, _)| *other == name) {
+            Some((_, Some(bytes))) => Ok(decode_pem(bytes)),
+            _ => read_pem(&dir.join(name)),
         };
-        with(KEY_FILE, CA_FILE).or_else(|refused| {
+        let with = |key, ca| Self::from_files(|name| read_pem(&dir.join(name)), key, ca);
+        Self::from_files(read, KEY_FILE, CA_FILE).or_else(|refused| {
             with(NEXT_KEY_FILE, CA_FILE)
                 .or_else(|_| with(NEXT_KEY_FILE, NEXT_CA_FILE))
                 // Another process may have finished a renewal between these attempts.
                 .or_else(|_| with(KEY_FILE, CA_FILE))
                 .map_err(|_| refused)
+        })
+    }
+
+    fn from_files(
+        read: impl Fn(&str) -> Result<String, IdentityError>,
+        key: &str,
+        ca: &str,
+    ) -> Result<Self, IdentityError> {
+        Self::from_pem(IdentityPem {
+            certificate: read(CERT_FILE)?,
+            key: Secret(read(key)?),
+            ca: read(ca)?,
+        })
+    }
+
+    /// Whether the CA certificate has its own signature. A load uses only its key, and so misses damage of the rest.
+    pub(crate) fn has_intact_ca(&self) -> bool {
+        super::certificate_from_pem("CA certificate", &self.pem.ca).is_ok_and(|der| {
+            tls::parse("CA certificate", &der).is_ok_and(|ca| signatures::is_signed_by(&ca, &ca))
         })
     }
 
@@ -101,6 +139,9 @@ impl Identity {
                 rename_durably(&dir.join(next), &dir.join(name))?;
             }
         }
+        for name in [CERT_FILE, KEY_FILE, CA_FILE] {
+            drop(spare::read(&dir.join(name), |_| true));
+        }
         Ok(())
     }
 }
@@ -125,8 +166,13 @@ fn read_pem(path: &Path) -> Result<String, IdentityError> {
         let error = io::Error::other("the file is too long to be PEM");
         return Err(io_error("reading", path)(error));
     }
-    let text = text::decode(&fs::read(path).map_err(io_error("reading", path))?);
-    Ok(super::tidy_pem(&text))
+    Ok(decode_pem(
+        &fs::read(path).map_err(io_error("reading", path))?,
+    ))
+}
+
+fn decode_pem(bytes: &[u8]) -> String {
+    super::tidy_pem(&text::decode(bytes))
 }
 
 /// Locks a directory against other processes that save an identity there. The lock is held only while files are read

@@ -32,11 +32,68 @@ fn an_identity_survives_its_files_which_only_the_owner_reads() {
     assert_eq!(Identity::load(&place).unwrap(), identity);
     let mut names: Vec<_> = fs::read_dir(&place).unwrap().map(Result::unwrap).collect();
     names.sort_by_key(fs::DirEntry::file_name);
-    assert_eq!(names.len(), 3);
+    assert_eq!(names.len(), 6, "three files, each with its spare copy");
     for file in names {
         let mode = file.metadata().unwrap().permissions().mode();
         assert_eq!(mode & 0o777, 0o600, "{file:?}");
     }
+}
+
+/// A flipped bit in the signature of the CA certificate went unnoticed, and changed the authority's fingerprint.
+#[test]
+fn a_flipped_bit_anywhere_in_an_identity_or_a_cluster_file_is_repaired() {
+    let dir = tempfile::tempdir().unwrap();
+    let dir = dir.path().join("qsfs");
+    let identity = ca().issue(Role::Admin, "root").unwrap();
+    identity.save(&dir).unwrap();
+    let context = Context::new(vec!["a:1".into()], identity.clone(), None);
+    context.save(&dir.join("cluster.toml")).unwrap();
+    for name in [CERT_FILE, KEY_FILE, CA_FILE, "cluster.toml"] {
+        let path = dir.join(name);
+        let whole = fs::read(&path).unwrap();
+        for at in (0..whole.len()).step_by(whole.len() / 20) {
+            let mut flipped = whole.clone();
+            flipped[at] ^= 4;
+            let modified = path.metadata().unwrap().modified().unwrap();
+            fs::write(&path, flipped).unwrap();
+            fs::File::open(&path)
+                .unwrap()
+                .set_modified(modified)
+                .unwrap();
+            assert_eq!(Identity::load(&dir).unwrap(), identity);
+            assert_eq!(Context::load(&dir.join("cluster.toml")).unwrap(), context);
+            assert!(fs::read(&path).unwrap() == whole, "{name} at {at}");
+        }
+    }
+}
+
+#[test]
+fn only_a_cluster_file_in_its_usual_place_has_a_spare_copy_and_only_while_it_exists() {
+    let dir = tempfile::tempdir().unwrap();
+    let context = Context::new(
+        vec!["a:1".into()],
+        ca().issue(Role::Admin, "root").unwrap(),
+        None,
+    );
+    let count = |name: &str| fs::read_dir(dir.path().join(name)).unwrap().count();
+    for name in ["qsfs", "stick"] {
+        context
+            .save(&dir.path().join(name).join("cluster.toml"))
+            .unwrap();
+    }
+    assert_eq!((count("qsfs"), count("stick")), (2, 1));
+
+    let path = dir.path().join("qsfs/cluster.toml");
+    let edited = fs::read_to_string(&path)
+        .unwrap()
+        .replace("a:1", "a:3")
+        .replace('\n', "\r\n");
+    fs::write(&path, format!("\u{feff}{edited}")).unwrap();
+    assert_eq!(Context::load(&path).unwrap().endpoints(), ["a:3"]);
+
+    fs::remove_file(&path).unwrap();
+    Context::load(&path).unwrap_err();
+    assert_eq!(count("qsfs"), 0);
 }
 
 #[test]

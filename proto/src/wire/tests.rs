@@ -282,6 +282,7 @@ arb_struct!(ProcessReport {
     lacks_bbr,
     writes_at_main_home,
     other_cluster,
+    repaired_file,
     role,
     name,
     host,

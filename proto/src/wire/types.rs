@@ -404,6 +404,7 @@ wire_struct!(ProcessReport {
     lacks_bbr,
     writes_at_main_home,
     other_cluster,
+    repaired_file,
     role,
     name,
     host,

@@ -118,6 +118,13 @@ impl<'a> SecondVolume<'a> {
         });
     }
 
+    /// Without their parity, any damage of the unpushed datafiles is beyond repair.
+    fn lose_parity(&self) {
+        for file in files_below(&self.state.join("parity")).unwrap() {
+            fs::remove_file(file).unwrap();
+        }
+    }
+
     /// Local datafiles with this suffix.
     fn local(&self, suffix: &str) -> Vec<PathBuf> {
         let mut files = files_below(&self.state.join("datafiles")).unwrap_or_default();
@@ -156,8 +163,8 @@ fn damaged_local_files_are_reported() {
     cluster.interrupt();
 }
 
-/// Damage to a datafile that is open for writing: reads fail and the log names the file; both work again when
-/// it is restored.
+/// Damage to a datafile that is open for writing. One page is repaired. After more, reads fail and the log names the
+/// file; both work again when it is restored.
 fn damage_while_running(second: &SecondVolume<'_>, kept: &[u8]) {
     let open = second.local(".data.open").remove(0);
     // Removing the file would not affect the open descriptor.
@@ -165,7 +172,10 @@ fn damage_while_running(second: &SecondVolume<'_>, kept: &[u8]) {
         let restore = damage.apply_to(&open);
         second.on(&["cache", "evict"], &["--all"]).ok();
         let read = fs::read(second.mount.join("kept"));
-        assert!(read.is_err(), "{damage:?}: wrong bytes were given out");
+        match damage {
+            FileDamage::Flip => assert!(read.unwrap() == kept),
+            _ => assert!(read.is_err(), "{damage:?}: wrong bytes were given out"),
+        }
         let log = fs::read_to_string(second.state.join("mount.log")).unwrap();
         assert!(
             log.contains(&name_of(&open)),
@@ -181,6 +191,7 @@ fn damage_while_running(second: &SecondVolume<'_>, kept: &[u8]) {
 fn damage_while_dead(second: &SecondVolume<'_>, kept: &[u8]) {
     second.kill();
     process::unmount_lazily(&second.mount);
+    second.lose_parity();
     for suffix in [".data.open", ".meta.open"] {
         let file = second.local(suffix).remove(0);
         for damage in DAMAGES {
@@ -188,7 +199,7 @@ fn damage_while_dead(second: &SecondVolume<'_>, kept: &[u8]) {
             let damaged = fs::read(&file).ok();
             second
                 .try_mount()
-                .fails_naming(&[&name_of(&file), "recovery kit"]);
+                .fails_naming(&[&name_of(&file), "cache set-aside"]);
             assert!(!process::is_mounted(&second.mount), "{damage:?}");
             assert!(
                 fs::read(&file).ok() == damaged,
@@ -213,6 +224,7 @@ fn damage_to_sealed(second: &SecondVolume<'_>) {
     second.on(&["sync"], &["--timeout", "2"]).fails_naming(&[]);
     let files =
         [".data.sealed", ".data.crc", ".meta.sealed"].map(|suffix| second.local(suffix).remove(0));
+    second.lose_parity();
     let restores: Vec<Restore> = files
         .iter()
         .map(|file| FileDamage::Flip.apply_to(file))

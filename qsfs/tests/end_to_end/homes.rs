@@ -12,6 +12,7 @@ mod no_internet;
 mod offsite;
 mod released;
 mod roles;
+mod rotting_disk;
 mod second_home;
 mod set_up;
 mod settings;

@@ -79,8 +79,14 @@ fn recover_acts_only_on_a_lost_cluster_and_only_with_apply() {
     assert_eq!(members.stdout.matches("silent").count(), 2);
     members.fails_naming(&["no majority", "metad serve"]);
     daemons.stop("m1");
+    fs::remove_file(newest_segment(&data).with_extension("parity")).unwrap();
     flip_in_the_middle(&newest_segment(&data));
-    recover(&daemons, true).fails_naming(&["damaged", "metad verify", "m3/backups"]);
+    let plan = recover(&daemons, false).ok().stdout;
+    // The state has the damaged entry, so nothing is lost.
+    assert!(
+        plan.contains("m3 holds everything") && !plan.contains("WARNING"),
+        "{plan}"
+    );
     flip_in_the_middle(&newest_segment(&data));
     // Only a log with a missing end is left.
     cut_newest_entry(&data);

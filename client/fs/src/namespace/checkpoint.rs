@@ -22,6 +22,7 @@ pub struct RowDump {
     format: u8,
     rows: fjall::Iter,
     ended: bool,
+    damage: super::table::DamageMark,
 }
 
 impl std::fmt::Debug for RowDump {
@@ -39,6 +40,7 @@ impl RowDump {
             format: meta.format,
             rows: table.snapshot(),
             ended: false,
+            damage: table.damage().clone(),
         }
     }
 
@@ -65,11 +67,7 @@ impl Iterator for RowDump {
                 Ok((key, value)) => push(&mut batch, &key, &value),
                 Err(source) => {
                     self.ended = true;
-                    return Some(Err(TableError::Storage {
-                        step: "read the rows",
-                        source,
-                    }
-                    .into()));
+                    return Some(Err(self.damage.failed("read the rows", source).into()));
                 }
             }
         }

@@ -117,6 +117,10 @@ impl<R: ReadRows> ReadRows for RowsAt<R> {
         self.rows.base_rows(from, to)
     }
 
+    fn damage(&self) -> &super::table::DamageMark {
+        self.rows.damage()
+    }
+
     fn extent_hints(&self) -> &ExtentHints {
         self.rows.extent_hints()
     }

@@ -12,6 +12,7 @@
 //! they are full as well. fjall is opened again as soon as the disk has space.
 
 mod base;
+mod damage;
 mod merge;
 mod replacement;
 #[cfg(test)]
@@ -20,6 +21,7 @@ mod tests;
 use super::extent_hints::ExtentHints;
 use super::rows::{self, META_KEY, RowError};
 use base::Base;
+pub(super) use damage::DamageMark;
 use fjall::{Keyspace, Readable, Slice};
 pub(super) use merge::{Merge, MergedKey};
 use parking_lot::{Condvar, Mutex, RwLock, RwLockReadGuard};
@@ -137,6 +139,7 @@ struct TableInner {
     /// Sum of the bytes that only snapshots refer to.
     held_bytes: AtomicU64,
     extent_hints: ExtentHints,
+    damage: DamageMark,
 }
 
 /// Rows by key, with atomic commits.
@@ -151,6 +154,7 @@ fn storage(step: &'static str) -> impl Fn(fjall::Error) -> TableError {
 
 impl NamespaceTable {
     pub(super) fn open(dir: &Path) -> Result<Self, TableError> {
+        let damage = DamageMark::open(dir)?;
         let base = Base::open(dir)?;
         let shared = Arc::new(TableInner {
             dir: dir.to_owned(),
@@ -166,6 +170,7 @@ impl NamespaceTable {
             flushing: Mutex::default(),
             flushed: Condvar::new(),
             extent_hints: ExtentHints::default(),
+            damage,
         });
         let (sender, receiver) = std::sync::mpsc::sync_channel::<Arc<Layer>>(1);
         let background = Arc::clone(&shared);
@@ -187,7 +192,12 @@ impl NamespaceTable {
         TableView {
             layers: self.shared.layers.read(),
             extent_hints: &self.shared.extent_hints,
+            damage: &self.shared.damage,
         }
+    }
+
+    pub(super) fn damage(&self) -> &DamageMark {
+        &self.shared.damage
     }
 
     /// Total length of all files' extents.
@@ -292,6 +302,7 @@ impl NamespaceTable {
             view: base.db.snapshot(),
             rows: base.rows,
             extent_hints: ExtentHints::default(),
+            damage: self.shared.damage.clone(),
         })
     }
 
@@ -356,6 +367,9 @@ impl TableInner {
     fn flush(&self, layer: &Layer) {
         let mut backoff = Backoff::new(REOPEN_PAUSE, REOPEN_PAUSE_MAX);
         let mut outcome = self.write(layer);
+        if outcome.is_err() && !base::is_full(&self.dir) {
+            self.look_for_damage();
+        }
         while let Err(error) = outcome {
             tracing::error!(%error, "cannot write to the namespace store; changes are kept in memory");
             self.flushing.lock().failed = Some(WriteFailure {
@@ -373,6 +387,15 @@ impl TableInner {
             tracing::info!("the namespace store can be written again");
         }
         self.flushed.notify_all();
+    }
+
+    /// Reads all rows. If fjall meets damage while it merges its files, it only refuses further writes.
+    fn look_for_damage(&self) {
+        let base = self.layers.read().base.clone();
+        let failure = base.and_then(|base| base.rows.iter().find_map(|row| row.into_inner().err()));
+        if let Some(error) = failure {
+            drop(self.damage.failed("scan rows", error));
+        }
     }
 
     fn write(&self, layer: &Layer) -> Result<(), TableError> {
@@ -447,6 +470,7 @@ pub(super) struct FrozenRows {
     view: fjall::Snapshot,
     rows: Keyspace,
     extent_hints: ExtentHints,
+    damage: DamageMark,
 }
 
 impl ReadRows for FrozenRows {
@@ -456,11 +480,15 @@ impl ReadRows for FrozenRows {
 
     fn base_row(&self, key: &[u8]) -> Result<Option<Slice>, TableError> {
         let row = self.view.get(&self.rows, key);
-        row.map_err(storage("read a row"))
+        row.map_err(|error| self.damage.failed("read a row", error))
     }
 
     fn base_rows(&self, from: &[u8], to: &[u8]) -> Result<fjall::Iter, TableError> {
         Ok(self.view.range(&self.rows, from..to))
+    }
+
+    fn damage(&self) -> &DamageMark {
+        &self.damage
     }
 
     fn extent_hints(&self) -> &ExtentHints {
@@ -472,6 +500,7 @@ impl ReadRows for FrozenRows {
 pub(super) struct TableView<'a> {
     layers: RwLockReadGuard<'a, TableLayers>,
     extent_hints: &'a ExtentHints,
+    damage: &'a DamageMark,
 }
 
 /// A view with uncommitted changes.
@@ -529,6 +558,7 @@ pub(super) trait ReadRows {
     fn base_row(&self, key: &[u8]) -> Result<Option<Slice>, TableError>;
     /// Returns the rows of `from..to` in fjall, ignoring the layers in memory.
     fn base_rows(&self, from: &[u8], to: &[u8]) -> Result<fjall::Iter, TableError>;
+    fn damage(&self) -> &DamageMark;
     fn extent_hints(&self) -> &ExtentHints;
 
     fn get(&self, key: &[u8]) -> Result<Option<Slice>, TableError> {
@@ -579,6 +609,10 @@ impl<R: ReadRows> ReadRows for &R {
         (**self).base_rows(from, to)
     }
 
+    fn damage(&self) -> &DamageMark {
+        (**self).damage()
+    }
+
     fn extent_hints(&self) -> &ExtentHints {
         (**self).extent_hints()
     }
@@ -595,12 +629,18 @@ impl ReadRows for TableView<'_> {
 
     fn base_row(&self, key: &[u8]) -> Result<Option<Slice>, TableError> {
         let base = self.layers.base.as_ref().ok_or_else(closed)?;
-        base.rows.get(key).map_err(storage("read a row"))
+        base.rows
+            .get(key)
+            .map_err(|error| self.damage.failed("read a row", error))
     }
 
     fn base_rows(&self, from: &[u8], to: &[u8]) -> Result<fjall::Iter, TableError> {
         let base = self.layers.base.as_ref().ok_or_else(closed)?;
         Ok(base.rows.range(from..to))
+    }
+
+    fn damage(&self) -> &DamageMark {
+        self.damage
     }
 
     fn extent_hints(&self) -> &ExtentHints {
@@ -620,6 +660,10 @@ impl ReadRows for Draft<'_> {
 
     fn base_rows(&self, from: &[u8], to: &[u8]) -> Result<fjall::Iter, TableError> {
         self.view.base_rows(from, to)
+    }
+
+    fn damage(&self) -> &DamageMark {
+        self.view.damage
     }
 
     fn extent_hints(&self) -> &ExtentHints {

@@ -94,7 +94,10 @@ pub(crate) fn encode_paced(
     may_pause: &(dyn Fn() -> bool + Sync),
 ) -> Result<(ObjectHeader, Spool), EncodeError> {
     match file.name.stream {
-        Stream::Meta => verify_meta(store, file)?,
+        Stream::Meta => verify_meta(store, file).or_else(|_| {
+            store.repair_unpushed(file.name.id);
+            verify_meta(store, file)
+        })?,
         // Open the datafile even if it seems empty: if its checksums are missing, its size is unknown.
         Stream::Data => PlainReader { store, file }.read(0, &mut [])?,
     }

@@ -42,7 +42,9 @@ pub(super) fn load_namespace(
     recover_from: DatafileId,
 ) -> Result<Loaded, MountError> {
     let files: Vec<MetaDatafile> = metas(store, recover_from);
-    match Namespace::open(&dir.names()) {
+    // The store of the namespace panics on some damage of its files.
+    let opened = std::panic::catch_unwind(|| Namespace::open(&dir.names()));
+    match opened.unwrap_or(Err(NamespaceError::Unusable("its files are damaged"))) {
         Ok(namespace) => match replay(store, &namespace, &files) {
             Ok((end, gap)) if end == namespace.applied_sequence() => {
                 return Ok(Loaded {

@@ -3,6 +3,8 @@
 //! It gives way by not renewing its lease, and so the takeover is that after a lost machine. If the disk recovers
 //! before the lease ends, the renewals continue and nothing has happened.
 //!
+//! A mount whose namespace turns out to be damaged asks to be mounted again, which rebuilds the namespace.
+//!
 //! The disk is tested with a write only while programs change the volume, so that an idle disk can spin down.
 
 use super::Session;
@@ -12,6 +14,7 @@ use super::view::VolumeView;
 use crate::push::transfer::TransferContext;
 use parking_lot::Mutex;
 use qsfs_disk::media::{MediaFile, OpenMode, PAGE_BYTES, is_disk_full};
+use qsfs_disk::repair_notes;
 use qsfs_proto::api::FollowerReport;
 use qsfs_proto::ticks::next_tick;
 use qsfs_zstor::id::ClientId;
@@ -19,6 +22,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
 
 const EXAMINE_EVERY: Duration = Duration::from_secs(3);
 /// Renewals stop after this much trouble. The lease then lasts for 7 to 10 more seconds, in which the disk may recover.
@@ -140,6 +144,16 @@ async fn keep_examining(mount: &Arc<Mount>) {
     }
 }
 
+/// Only a standby, such as the mount of a home, is mounted again by itself.
+async fn watch_namespace(mount: &Mount, needs_new_mount: CancellationToken) {
+    while !mount.filesystem.namespace().is_damaged() {
+        next_tick(EXAMINE_EVERY).await;
+    }
+    let remedy = "the next mount rebuilds it from the journal";
+    repair_notes::note(&**mount.store.media(), &mount.store.dir().names(), remedy);
+    needs_new_mount.cancel();
+}
+
 /// Decides whether a writer gives way.
 struct GivingWay {
     mount: Arc<Mount>,
@@ -206,8 +220,15 @@ impl Session {
             holder_id: self.terms.holder_id,
             views: self.views.subscribe(),
         };
-        let watching =
-            async move { tokio::join!(keep_examining(&giving_way.mount), giving_way.run()) };
+        let needs_new_mount = self.succession.needs_new_mount.clone();
+        let watching = async move {
+            let mount = &giving_way.mount;
+            tokio::join!(
+                keep_examining(mount),
+                giving_way.run(),
+                watch_namespace(mount, needs_new_mount)
+            )
+        };
         tokio::spawn(self.tasks.clone().run_until_cancelled_owned(watching));
     }
 }

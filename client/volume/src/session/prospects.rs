@@ -22,7 +22,10 @@ impl Session {
     pub(crate) async fn until_dead_end(&self) {
         let reason = tokio::select! {
             reason = self.find_dead_end() => reason,
-            () = self.succession.needs_new_mount.cancelled() => DeadEnd::OtherRole,
+            () = self.succession.needs_new_mount.cancelled() => match self.filesystem.namespace().is_damaged() {
+                true => DeadEnd::DamagedNamespace,
+                false => DeadEnd::OtherRole,
+            },
         };
         tracing::warn!("{reason}; the volume is mounted again");
     }

@@ -666,9 +666,12 @@ async fn what_cannot_be_read_and_is_nowhere_else_is_reported_until_it_can() {
             .write(true)
             .open(&path)
             .unwrap();
-        let mut byte = [0];
-        std::os::unix::fs::FileExt::read_exact_at(&file, &mut byte, 123_456).unwrap();
-        std::os::unix::fs::FileExt::write_all_at(&file, &[byte[0] ^ 4], 123_456).unwrap();
+        // The parity cannot repair two pages.
+        for at in [123_456, 234_567] {
+            let mut byte = [0];
+            std::os::unix::fs::FileExt::read_exact_at(&file, &mut byte, at).unwrap();
+            std::os::unix::fs::FileExt::write_all_at(&file, &[byte[0] ^ 4], at).unwrap();
+        }
     };
     flip();
     assert!(read(&session, "a").await.is_err());

@@ -9,12 +9,13 @@ use super::{LocalStore, StoreEvent, UNCOMMITTED, datafile_error, io_error, read_
 use parking_lot::{Condvar, Mutex};
 use qsfs_disk::datafile::{Datafile, DatafileError, DatafileHeader, DatafileReader, SyncHandle};
 use qsfs_disk::media::{Media, MediaFile, OpenMode};
+use qsfs_disk::page_parity::PageParity;
 use qsfs_fs::store_api::{DataExtent, StoreError};
 use qsfs_proto::clock::now_ms;
 use qsfs_zstor::id::{DatafileId, Stream};
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
 /// Purpose in the header of meta datafiles.
@@ -51,6 +52,10 @@ pub struct OpenData {
     pub(super) path: PathBuf,
     pub(super) file: Box<dyn MediaFile>,
     pub(super) sums: Mutex<PageSums>,
+    /// The parity of all appended bytes. It is locked after `sums`.
+    parity: Mutex<PageParity>,
+    /// Where each sync stores the parity. Data that was received from another writer has none.
+    parity_file: OnceLock<Box<dyn MediaFile>>,
     first_byte_ms: u64,
     synced: AtomicU64,
     /// Whether a sync failed. The lock is held while syncing, because the kernel reports a failed write to only one of
@@ -78,6 +83,8 @@ impl OpenData {
             path,
             file,
             sums: Mutex::new(PageSums::new()),
+            parity: Mutex::default(),
+            parity_file: OnceLock::new(),
             first_byte_ms: now_ms(),
             synced: AtomicU64::new(0),
             sync_failed: Mutex::new(false),
@@ -91,8 +98,25 @@ impl OpenData {
     pub(super) fn append(&self, data: &[u8]) -> Result<(), StoreError> {
         let written = self.file.write_all_at(data, self.bytes());
         written.map_err(|source| io_error("append to", &self.path, source))?;
-        self.sums.lock().append(data);
+        let mut sums = self.sums.lock();
+        sums.append(data);
+        let known_sum = |page| sums.page(usize::try_from(page).ok()?);
+        self.parity.lock().append(data, &known_sum);
         Ok(())
+    }
+
+    /// The parity of the bytes that were appended so far.
+    pub(super) fn parity(&self) -> PageParity {
+        // An append that has changed the length is complete once this lock is free.
+        let _sums = self.sums.lock();
+        self.parity.lock().clone()
+    }
+
+    fn note_synced(&self, parity: &PageParity) {
+        self.synced.fetch_max(parity.bytes(), Ordering::AcqRel);
+        if let Some(file) = self.parity_file.get() {
+            parity.store(&**file);
+        }
     }
 
     /// Bytes appended so far.
@@ -124,10 +148,10 @@ impl OpenData {
                 "an earlier sync of this datafile failed",
             ));
         }
-        let bytes = self.bytes();
-        if self.synced.load(Ordering::Acquire) < bytes {
+        if self.dirty() {
+            let parity = self.parity();
             self.file.sync_data().inspect_err(|_| *failed = true)?;
-            self.synced.fetch_max(bytes, Ordering::AcqRel);
+            self.note_synced(&parity);
         }
         Ok(())
     }
@@ -152,7 +176,8 @@ impl OpenData {
         if !*failed {
             return Ok(());
         }
-        let bytes = self.bytes();
+        let parity = self.parity();
+        let bytes = parity.bytes();
         let synced = self.synced.load(Ordering::Acquire);
         // Begin at the start of a page, because the kernel loses whole pages.
         let from = synced - synced % PAGE_BYTES as u64;
@@ -167,7 +192,7 @@ impl OpenData {
         }
         let synced = self.file.sync_data();
         synced.map_err(|source| io_error("sync", &self.path, source))?;
-        self.synced.fetch_max(bytes, Ordering::AcqRel);
+        self.note_synced(&parity);
         *failed = false;
         Ok(())
     }
@@ -387,6 +412,9 @@ impl LocalStore {
             stage: Stage::Open,
         });
         let open = OpenData::create(self.media.as_ref(), id, path, copies)?;
+        if let Some(file) = super::parity::open(&*self.media, &self.dir, id) {
+            open.parity_file.get_or_init(|| file);
+        }
         self.streaming.note_created(id);
         self.open_data.write().insert(id, Arc::clone(&open));
         self.sealer.wake();
@@ -438,7 +466,7 @@ impl LocalStore {
             stream: Stream::Meta,
             stage: Stage::Open,
         });
-        Datafile::create(&self.media, &path, meta_header(id)).map_err(|error| {
+        let file = Datafile::create(&self.media, &path, meta_header(id)).map_err(|error| {
             // On a full disk the file may exist without its header, and every attempt would leave another one.
             if self.media.exists(&path)
                 && let Err(error) = self.media.remove(&path)
@@ -446,7 +474,9 @@ impl LocalStore {
                 tracing::warn!(path = %path.display(), %error, "cannot remove an unfinished datafile");
             }
             datafile_error("create", &path, error)
-        })
+        })?;
+        file.keep_parity(&*self.media, &self.dir.parity(id));
+        Ok(file)
     }
 
     /// Closes both active datafiles, which the sealer then seals: the journal first, then data, so that no sealed

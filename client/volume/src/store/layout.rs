@@ -11,6 +11,7 @@
 //! STATE/followed                     exists if the newest journals were fetched from another writer
 //! STATE/names/                       the namespace store
 //! STATE/datafiles/{id:016x}.{data|meta}.{open|sealed|pushed}   (+ `.crc` of data files, written at seal)
+//! STATE/parity/{id:016x}             repairs one damaged page of a datafile that is not pushed
 //! STATE/pins                         the pinned paths
 //! STATE/pushing/                     where unfinished pushes store shards ([`crate::push`])
 //! STATE/read-cache/                  what was fetched from the backends
@@ -212,6 +213,16 @@ impl StateDir {
     /// Path of a datafile.
     pub fn datafile(&self, name: DatafileName) -> PathBuf {
         self.datafiles().join(name.file_name())
+    }
+
+    /// The directory with the parity of the unpushed datafiles.
+    pub(crate) fn parities(&self) -> PathBuf {
+        self.root.join("parity")
+    }
+
+    /// The parity of an unpushed datafile.
+    pub(crate) fn parity(&self, id: DatafileId) -> PathBuf {
+        self.parities().join(format!("{:016x}", id.0))
     }
 
     /// Page checksums of a data datafile.

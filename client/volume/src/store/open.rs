@@ -6,7 +6,8 @@
 //!
 //! Journals are cut durably before data is sealed, so that a crash in between changes nothing.
 //!
-//! Damage in data that was durable is never cut: it is an error that names the file and says what to do.
+//! Damage in data that was durable is never cut. If the parity cannot repair it, it is an error that names the file and
+//! says what to do.
 
 mod cut;
 mod verify;
@@ -16,10 +17,11 @@ use super::layout::{DatafileName, Stage, StateDir};
 use super::pages::{PAGE_BYTES, PageSums};
 use super::synced_point::{self, SyncedPoint};
 use super::usage::Usage;
-use super::{LocalStore, StoreEvents, StoreSettings, datafile_error, io_error};
+use super::{LocalStore, StoreEvents, StoreSettings, datafile_error, io_error, parity};
 use parking_lot::Mutex;
 use qsfs_disk::datafile::{Datafile, DatafileError};
 use qsfs_disk::media::{Media, MediaFile, OpenMode};
+use qsfs_disk::page_parity::PageParity;
 use qsfs_fs::store_api::{DataExtent, StoreError};
 use qsfs_proto::clock::{millis, now_ms};
 use qsfs_zstor::id::{DatafileId, Stream};
@@ -39,8 +41,8 @@ pub enum OpenError {
     /// A journal that is not committed does not verify in its durable part.
     #[error(
         "journal {path} is damaged at byte {offset} ({what}). The operations from there on were not pushed and cannot \
-         be replayed. Restore the file if you can; else move the state directory away and mount again with the \
-         recovery kit, which recovers everything up to the last push"
+         be replayed. {}",
+        way_on(path)
     )]
     DamagedJournal {
         /// Path of the journal.
@@ -52,9 +54,8 @@ pub enum OpenError {
     },
     /// Durable data that a journal refers to does not verify.
     #[error(
-        "datafile {path} is damaged at byte {offset} ({what}). Its contents were synced but not pushed. Restore the \
-         file if you can; else move the state directory away and mount again with the recovery kit, which recovers \
-         everything up to the last push"
+        "datafile {path} is damaged at byte {offset} ({what}). Its contents were synced but not pushed. {}",
+        way_on(path)
     )]
     DamagedData {
         /// Path of the datafile.
@@ -74,6 +75,11 @@ pub enum OpenError {
         /// The error of the decoder.
         reason: String,
     },
+}
+
+/// Says what to do about the damaged datafile at this path.
+fn way_on(datafile: &str) -> String {
+    crate::state::way_on(Path::new(datafile).ancestors().nth(2))
 }
 
 /// Returns the data extents of an encoded journal record.
@@ -148,6 +154,8 @@ pub fn open(
         .create_dir_all(&datafiles)
         .map_err(|source| io_error("create", &datafiles, source))?;
     let names = local_names(&media, &dir)?;
+    parity::prepare_dir(&*media, &dir, &names);
+    parity::repair_for_start(&media, &dir)?;
     let last_local = names.iter().map(|name| name.id).max().unwrap_or_default();
     let last = last_local.max(context.last_known_id);
     let synced = synced_point::read(&media, &dir)
@@ -171,6 +179,8 @@ pub fn open(
     // The synced point is no longer needed: nothing is open, and each sealed datafile records its own end.
     synced_point::forget(&media, &dir)
         .map_err(|source| io_error("remove", &dir.synced_point(), source))?;
+    // Journals may have been dropped.
+    parity::prepare_dir(&*media, &dir, &local_names(&media, &dir)?);
     let Scan {
         catalog, report, ..
     } = scan;
@@ -290,6 +300,7 @@ impl Scan<'_> {
 
     fn seal_data(&mut self) -> Result<(), OpenError> {
         for (id, open) in std::mem::take(&mut self.open_data) {
+            parity::remove(&*self.media, &self.dir, id);
             self.report.data_bytes_cut += open.length - open.used.min(open.length);
             if open.used == 0 {
                 self.remove(&open.path)?;
@@ -302,7 +313,11 @@ impl Scan<'_> {
                 .map_err(fail("truncate"))
                 .and_then(|()| renew(open.file.as_ref(), open.used).map_err(fail("write again")))
                 .and_then(|sums| open.file.sync_data().map(|()| sums).map_err(fail("sync")));
-            let sums = sealed.map_err(|(step, source)| io_error(step, &open.path, source))?;
+            let (sums, parity) =
+                sealed.map_err(|(step, source)| io_error(step, &open.path, source))?;
+            if let Some(side) = parity::open(&*self.media, &self.dir, id) {
+                parity.store(&*side);
+            }
             write_page_sums(&self.media, &self.dir, id, open.used, &sums)?;
             self.seal(id, Stream::Data, &open.path, open.used, DatafileId(0))?;
         }
@@ -316,6 +331,7 @@ impl Scan<'_> {
     ) -> Result<(), OpenError> {
         for (id, mut journal) in journals {
             let path = journal.path().to_owned();
+            journal.keep_parity(&*self.media, &self.dir.parity(id));
             journal
                 .trim()
                 .and_then(|()| journal.mark())
@@ -362,9 +378,10 @@ impl Scan<'_> {
     }
 }
 
-/// Writes all bytes again and returns their checksums. After a failed sync the kernel may have marked pages as clean
-/// that it could not write: such pages can still be read, but no later sync would store them.
-fn renew(file: &dyn MediaFile, bytes: u64) -> std::io::Result<Vec<u32>> {
+/// Writes all bytes again and returns their checksums and parity. After a failed sync the kernel may have marked pages
+/// as clean that it could not write: such pages can still be read, but no later sync would store them.
+fn renew(file: &dyn MediaFile, bytes: u64) -> std::io::Result<(Vec<u32>, PageParity)> {
+    let mut parity = PageParity::default();
     let mut sums = PageSums::new();
     let mut buf = vec![0; SUM_BYTES];
     let mut at = 0;
@@ -375,9 +392,10 @@ fn renew(file: &dyn MediaFile, bytes: u64) -> std::io::Result<Vec<u32>> {
         file.read_exact_at(&mut buf[..now], at)?;
         file.write_all_at(&buf[..now], at)?;
         sums.append(&buf[..now]);
+        parity.append(&buf[..now], &|page| sums.page(usize::try_from(page).ok()?));
         at += now as u64;
     }
-    Ok(sums.to_vec())
+    Ok((sums.to_vec(), parity))
 }
 
 /// Writes the page checksums of a datafile beside it, durably.

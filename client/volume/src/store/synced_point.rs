@@ -14,7 +14,7 @@
 
 use super::layout::StateDir;
 use parking_lot::Mutex;
-use qsfs_disk::media::{Media, MediaFile, OpenMode};
+use qsfs_disk::media::{Media, MediaFile, OpenMode, is_unreadable};
 use qsfs_zstor::id::DatafileId;
 use std::io;
 use std::sync::Arc;
@@ -79,7 +79,10 @@ pub fn read(media: &Arc<dyn Media>, dir: &StateDir) -> io::Result<Option<SyncedP
     let mut raw = [0; BYTES];
     let fits = file.length()? == BYTES as u64;
     if fits {
-        file.read_exact_at(&mut raw, 0)?;
+        match file.read_exact_at(&mut raw, 0) {
+            Err(error) if is_unreadable(&error) => raw.fill(0),
+            read => read?,
+        }
     }
     let point = SyncedPoint::decode(&raw).filter(|_| fits);
     if point.is_none() {

@@ -214,7 +214,7 @@ proptest! {
                 let said = error.to_string();
                 // A missing file is named with its last known stage, so only the start of the name is compared.
                 let name = path.file_name().unwrap().to_str().unwrap().to_owned();
-                prop_assert!(said.contains(&name[..21]) && said.contains("recovery kit"), "{said}");
+                prop_assert!(said.contains(&name[..21]) && said.contains("set-aside --state-dir /state "), "{said}");
                 return Ok(());
             }
         };
@@ -351,10 +351,12 @@ fn rot_in_what_is_not_committed_is_an_error_that_says_what_to_do() {
     );
     let file = store.catalog().at(Stream::Data, Stage::Sealed).remove(0);
     sim.flip(&store.path_of(&file), 5_000, 1);
+    // The parity cannot repair two pages.
+    sim.flip(&store.path_of(&file), 9_000, 1);
     let mut buf = vec![0; 15_000];
     let error = store.read_data(file.name.id, 0, &mut buf).unwrap_err();
     assert!(
-        matches!(&error, StoreError::Damaged { offset: 4096, advice, .. } if advice.contains("recovery kit")),
+        matches!(&error, StoreError::Damaged { offset: 4096, advice, .. } if advice.contains("cache set-aside")),
         "{error}"
     );
     // Once the datafile is committed, its shards replace the damaged copy.
@@ -368,8 +370,82 @@ fn rot_in_what_is_not_committed_is_an_error_that_says_what_to_do() {
     store.stop();
 }
 
+/// One damaged bit or block in a datafile that was not pushed kept the mount from starting, or blocked its push.
 #[test]
-fn a_flipped_bit_in_a_journal_is_named_and_nothing_is_changed() {
+fn one_damaged_page_of_any_unpushed_file_costs_nothing() {
+    let dir = StateDir::new("/state");
+    let ends = [
+        "data.open",
+        "meta.open",
+        "data.sealed",
+        "meta.sealed",
+        "data.crc",
+    ];
+    for (end, harm) in ends
+        .into_iter()
+        .flat_map(|end| (0..3).map(move |harm| (end, harm)))
+    {
+        let sim = SimMedia::new();
+        let store = open_on(&sim).unwrap().store;
+        for sequence in 0..2 {
+            store.rotate();
+            assert!(
+                store
+                    .wait_sealed(Instant::now() + Duration::from_secs(20))
+                    .unwrap()
+            );
+            let extents = store.append_data(&contents(sequence, 10_000)).unwrap();
+            store.append_journal(&record(sequence, &extents)).unwrap();
+        }
+        store.sync().unwrap();
+        store.stop();
+        let names = sim.list(&dir.datafiles()).unwrap();
+        let path = dir
+            .datafiles()
+            .join(names.iter().find(|name| name.ends_with(end)).unwrap());
+        let page = sim.contents(&path).unwrap().len().min(4_096);
+        let file = sim.open(&path, OpenMode::ReadWrite).unwrap();
+        match harm {
+            0 => sim.flip(&path, page as u64 - 9, 4),
+            1 => file.write_all_at(&vec![0; page], 0).unwrap(),
+            _ => sim.harm(&path, 0..page),
+        }
+        let store = open_on(&sim).unwrap().store;
+        let found = records(&store);
+        assert_eq!(found.len(), 2, "{end}, {harm}");
+        for (sequence, extents) in found {
+            assert!(
+                read(&store, &extents) == contents(sequence, 10_000),
+                "{end}, {harm}"
+            );
+        }
+        let all: Vec<_> = store
+            .catalog()
+            .all()
+            .iter()
+            .map(|file| file.name.id)
+            .collect();
+        assert_eq!(sim.list(&dir.parities()).unwrap().len(), all.len());
+        store.mark_pushed(&all).unwrap();
+        assert_eq!(sim.list(&dir.parities()).unwrap(), [""; 0]);
+        store.stop();
+    }
+}
+
+#[test]
+fn a_damaged_page_of_the_open_datafile_is_repaired_when_it_is_read() {
+    let sim = SimMedia::new();
+    let store = open_on(&sim).unwrap().store;
+    let extents = store.append_data(&contents(0, 15_000)).unwrap();
+    let path = store.open_data.read()[&extents[0].datafile].path.clone();
+    sim.flip(&path, 14_000, 1);
+    assert!(read(&store, &extents) == contents(0, 15_000));
+    assert_eq!(store.unreadable(), None);
+    store.stop();
+}
+
+#[test]
+fn a_flipped_bit_in_a_journal_without_parity_is_named_and_nothing_is_changed() {
     let sim = SimMedia::new();
     let store = open_on(&sim).unwrap().store;
     for sequence in 0..10 {
@@ -389,6 +465,7 @@ fn a_flipped_bit_in_a_journal_is_named_and_nothing_is_changed() {
             .file_name(),
     );
     sim.flip(&journal, 300, 8);
+    sim.remove_tree(&StateDir::new("/state").parities());
     let before = sim.contents(&journal);
     let error = open_on(&sim).unwrap_err();
     assert!(

@@ -46,6 +46,11 @@ impl LocalStore {
         }
     }
 
+    /// Whether a read of this datafile has failed before, and could not be helped.
+    pub(super) fn is_known_unreadable(&self, id: DatafileId) -> bool {
+        self.unreadable.0.lock().contains_key(&id)
+    }
+
     /// Returns the message of the first remembered read error, for the status.
     pub fn unreadable(&self) -> Option<String> {
         let known = self.unreadable.0.lock();

@@ -226,7 +226,10 @@ impl<'a> LocalSetup<'a> {
                 ),
             });
         }
-        let known = ClientFile::load(dir)?;
+        let mut known = ClientFile::load(dir)?;
+        if let Some(file) = &mut known {
+            file.correct_ids(dir, kit.cluster, kit.volume_id);
+        }
         let id = match &known {
             Some(file) => file.client(&dir.client_file())?,
             None => ClientId::random(&mut os_rng()),

@@ -79,8 +79,19 @@ pub fn load(media: &dyn Media, dir: &Path) -> Result<DurableEnd, DurableError> {
 
 impl DurableEndFile {
     /// Reads the file from a log's directory.
-    pub(super) fn open(media: Arc<dyn Media>, dir: &Path) -> Result<Self, DurableError> {
-        let stored = Mutex::new(load(&*media, dir)?);
+    /// If it is damaged, `on_damage` decides whether that is fatal.
+    pub(super) fn open(
+        media: Arc<dyn Media>,
+        dir: &Path,
+        on_damage: &mut dyn FnMut(LogError) -> Result<(), LogError>,
+    ) -> Result<Self, LogError> {
+        let stored = Mutex::new(match load(&*media, dir) {
+            Err(error @ DurableError::Damaged { .. }) => {
+                on_damage(error.into())?;
+                DurableEnd::default()
+            }
+            loaded => loaded?,
+        });
         let path = dir.join(DURABLE_END_FILE);
         Ok(Self {
             media,

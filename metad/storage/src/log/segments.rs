@@ -2,6 +2,7 @@
 
 mod cache;
 mod inspect;
+mod scan;
 
 pub use cache::{CACHED_BYTES_MAX, CACHED_ENTRIES_MAX};
 pub use inspect::inspect;
@@ -15,10 +16,12 @@ use bytes::Bytes;
 use cache::EntryCache;
 use openraft::RaftLogId;
 use qsfs_disk::datafile::{
-    Datafile, DatafileHeader, DatafileReader, FRAME_HEADER_BYTES, FrameParts, FrameView,
-    SyncHandle, Tail,
+    Datafile, DatafileError, DatafileHeader, DatafileReader, FRAME_HEADER_BYTES, FrameParts,
+    SyncHandle,
 };
 use qsfs_disk::media::Media;
+use qsfs_disk::page_parity::PageParity;
+use scan::LogScan;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -31,6 +34,9 @@ pub const SEGMENT_BYTES: u64 = 16 << 20;
 
 /// Version of the entry encoding, the first byte of every entry frame.
 const ENTRY_VERSION: u8 = 1;
+
+/// The file with the id of the last purged entry.
+pub(super) const PURGED_FILE: &str = "purged";
 
 const PURPOSE: [u8; 4] = *b"RLOG";
 const KIND_ENTRY: u8 = 1;
@@ -79,6 +85,7 @@ pub struct Segments {
     sealed: BTreeMap<u64, DatafileReader>,
     active: Datafile,
     locations: BTreeMap<u64, LogEntryLocation>,
+    keeps_parity: bool,
     cache: EntryCache,
     purged: Option<LogId>,
     segment_bytes: u64,
@@ -93,6 +100,17 @@ impl Segments {
         segment_bytes: u64,
         program: CommandSet,
     ) -> Result<Self, LogError> {
+        Self::open_after((media, dir), (segment_bytes, program), None, &mut Err)
+    }
+
+    /// Like [`Self::open`], but treats the entries up to `applied` as purged. If damage has cost a later entry,
+    /// `on_damage` decides whether that is fatal. If it is not, the log ends before the damage, and must only be read.
+    pub(super) fn open_after(
+        (media, dir): (Arc<dyn Media>, &Path),
+        (segment_bytes, program): (u64, CommandSet),
+        applied: Option<LogId>,
+        on_damage: &mut dyn FnMut(LogError) -> Result<(), LogError>,
+    ) -> Result<Self, LogError> {
         let io = |step| {
             move |source| LogError::Io {
                 step,
@@ -101,7 +119,8 @@ impl Segments {
             }
         };
         media.create_dir_all(dir).map_err(io("create"))?;
-        let purged: Option<LogId> = durable::load(&*media, &dir.join("purged"))?;
+        let stored: Option<LogId> = durable::load_with_spare(&*media, &dir.join(PURGED_FILE))?;
+        let purged = stored.max(applied);
         let mut ids: Vec<u64> = media
             .list(dir)
             .map_err(io("list"))?
@@ -109,26 +128,38 @@ impl Segments {
             .filter_map(|name| u64::from_str_radix(name.strip_suffix(".log")?, 16).ok())
             .collect();
         ids.sort_unstable();
-        let mut locations = BTreeMap::new();
+        let mut scan = LogScan::new(purged);
         let mut sealed = BTreeMap::new();
         let mut active = None;
+        let mut headless = Vec::new();
         for id in &ids {
             let last = Some(id) == ids.last();
-            match open_segment(&media, dir, *id, program, &mut locations) {
+            let path = segment_path(dir, *id);
+            match scan.open_segment(&media, &path, *id, program) {
                 Ok(datafile) if last => active = Some(datafile),
                 Ok(datafile) => {
                     sealed.insert(*id, datafile.reader());
                 }
                 // The node crashed while it created this segment, so it never held an entry.
-                Err(LogError::Segment(qsfs_disk::datafile::DatafileError::NoHeader {
-                    never_born: true,
-                    path,
-                    ..
-                })) if last => media
-                    .remove(&path)
-                    .map_err(io("remove an unfinished segment of"))?,
+                Err(LogError::Segment(DatafileError::NoHeader {
+                    never_born: true, ..
+                })) if last => remove_segment(&*media, &path)?,
+                Err(error @ LogError::Segment(DatafileError::NoHeader { .. })) => {
+                    headless.push(path);
+                    scan.note_damage(error);
+                }
                 Err(error) => return Err(error),
             }
+        }
+        match scan.finish() {
+            Some(damage) => on_damage(damage)?,
+            // These segments hold only purged entries.
+            None if purged == stored => {
+                for path in headless {
+                    remove_segment(&*media, &path)?;
+                }
+            }
+            None => {}
         }
         let active = match active {
             Some(mut active) => {
@@ -142,21 +173,32 @@ impl Segments {
                 segment_bytes,
             )?,
         };
-        if let Some(purged) = purged {
-            locations = locations.split_off(&(purged.index + 1));
-        }
-        check_consecutive(&locations, purged)?;
         Ok(Self {
             media,
             dir: dir.to_owned(),
             sealed,
             active,
-            locations,
+            locations: scan.locations,
+            keeps_parity: false,
             cache: EntryCache::default(),
             purged,
             segment_bytes,
             program,
         })
+    }
+
+    /// Gives every segment a parity, now and from now on. The next open then repairs one damaged page of each.
+    pub(super) fn keep_parity(&mut self) {
+        self.keeps_parity = true;
+        let media = &*self.media;
+        self.active
+            .keep_parity(media, &parity_path(self.active.path()));
+        for reader in self.sealed.values() {
+            let side = parity_path(reader.path());
+            if PageParity::load(media, &side).is_none_or(|parity| parity.bytes() != reader.len()) {
+                reader.keep_parity(media, &side);
+            }
+        }
     }
 
     /// The size of the log after index `behind`, up to and including `upto`.
@@ -269,6 +311,9 @@ impl Segments {
         self.active.mark()?;
         let id = self.active.header().id;
         let next = create_segment(&self.media, &self.dir, id + 1, self.segment_bytes)?;
+        if self.keeps_parity {
+            next.keep_parity(&*self.media, &parity_path(next.path()));
+        }
         let full = std::mem::replace(&mut self.active, next);
         self.sealed.insert(id, full.reader());
         Ok(())
@@ -288,7 +333,7 @@ impl Segments {
         if self.purged.is_some_and(|purged| purged.index >= upto.index) {
             return Ok(());
         }
-        durable::store(&*self.media, &self.dir.join("purged"), &upto)?;
+        durable::store_with_spare(&*self.media, &self.dir.join(PURGED_FILE), &upto)?;
         self.purged = Some(upto);
         self.locations = self.locations.split_off(&(upto.index + 1));
         self.cache.cut(|cached| cached > upto.index);
@@ -301,13 +346,7 @@ impl Segments {
         while let Some(oldest) = self.sealed.first_entry()
             && *oldest.key() < needed
         {
-            let reader = oldest.remove();
-            let path = reader.path().to_owned();
-            self.media.remove(&path).map_err(|source| LogError::Io {
-                step: "remove",
-                path,
-                source,
-            })?;
+            remove_segment(&*self.media, oldest.remove().path())?;
         }
         Ok(())
     }
@@ -390,6 +429,25 @@ fn segment_path(dir: &Path, id: u64) -> PathBuf {
     dir.join(format!("{id:016x}.log"))
 }
 
+fn parity_path(segment: &Path) -> PathBuf {
+    segment.with_extension("parity")
+}
+
+fn remove_segment(media: &dyn Media, path: &Path) -> Result<(), LogError> {
+    let side = parity_path(path);
+    for path in [side.as_path(), path]
+        .into_iter()
+        .filter(|path| media.exists(path))
+    {
+        media.remove(path).map_err(|source| LogError::Io {
+            step: "remove",
+            path: path.to_owned(),
+            source,
+        })?;
+    }
+    Ok(())
+}
+
 fn header(id: u64) -> DatafileHeader {
     DatafileHeader {
         purpose: PURPOSE,
@@ -413,75 +471,6 @@ fn reserve(segment: &mut Datafile, segment_bytes: u64) {
     if let Err(error) = segment.preallocate(segment_bytes) {
         tracing::warn!(%error, "cannot reserve disk space for the Raft log; continuing without");
     }
-}
-
-fn open_segment(
-    media: &Arc<dyn Media>,
-    dir: &Path,
-    id: u64,
-    program: CommandSet,
-    locations: &mut BTreeMap<u64, LogEntryLocation>,
-) -> Result<Datafile, LogError> {
-    let path = segment_path(dir, id);
-    let mut failure = None;
-    let mut visit = |frame: FrameView<'_>| {
-        if failure.is_none()
-            && let Err(error) = replay(&path, id, frame, program, locations)
-        {
-            failure = Some(error);
-        }
-    };
-    let (datafile, report) =
-        Datafile::open_visiting(media, &path, header(id), Tail::Cut, &mut visit)?;
-    if let Some(damage) = report.damaged.first() {
-        return Err(LogError::Damaged {
-            path,
-            offset: damage.offset,
-            bytes: damage.bytes,
-        });
-    }
-    match failure {
-        Some(error) => Err(error),
-        None => Ok(datafile),
-    }
-}
-
-fn replay(
-    path: &Path,
-    segment: u64,
-    frame: FrameView<'_>,
-    program: CommandSet,
-    locations: &mut BTreeMap<u64, LogEntryLocation>,
-) -> Result<(), LogError> {
-    let bad = |reason: String| LogError::Frame {
-        path: path.to_owned(),
-        offset: frame.offset,
-        reason,
-    };
-    match frame.kind {
-        KIND_ENTRY => {
-            let id = *decode(path, frame.offset, frame.payload, program)?.get_log_id();
-            locations.split_off(&id.index);
-            let bytes = u32::try_from(frame.payload.len()).map_err(|e| bad(e.to_string()))?;
-            let location = LogEntryLocation {
-                segment,
-                offset: frame.offset,
-                bytes,
-                reached: reached(locations) + u64::from(bytes),
-                id,
-            };
-            locations.insert(id.index, location);
-        }
-        KIND_TRUNCATE => {
-            let index: [u8; 8] = frame
-                .payload
-                .try_into()
-                .map_err(|_| bad("a truncation must have 8 bytes".into()))?;
-            locations.split_off(&u64::from_le_bytes(index));
-        }
-        other => return Err(bad(format!("kind {other} is unknown: use a newer version"))),
-    }
-    Ok(())
 }
 
 pub(super) fn decode(
@@ -508,23 +497,4 @@ pub(super) fn decode(
         Some((version, _)) => Err(bad(unknown_entry(&format!("its version is {version}")))),
         None => Err(bad("the entry is empty".into())),
     }
-}
-
-fn check_consecutive(
-    locations: &BTreeMap<u64, LogEntryLocation>,
-    purged: Option<LogId>,
-) -> Result<(), LogError> {
-    let mut expected = purged.map(|purged| purged.index + 1);
-    for index in locations.keys().copied() {
-        if let Some(missing) = expected
-            && missing != index
-        {
-            return Err(LogError::Hole {
-                missing,
-                next: index,
-            });
-        }
-        expected = Some(index + 1);
-    }
-    Ok(())
 }

@@ -39,7 +39,7 @@
 
 use super::LogError;
 use super::durable_end::{self, DurableEndFile};
-use super::segments::{LogSize, Segments};
+use super::segments::{LogSize, PURGED_FILE, Segments};
 use super::syncer::Syncer;
 use super::watermark::Watermark;
 use crate::durable;
@@ -102,9 +102,22 @@ pub struct LogStore {
 impl LogStore {
     /// Opens or creates the log of a directory.
     pub fn open(env: &Environment, dir: &Path) -> Result<Self, LogError> {
+        Self::open_after(env, dir, None, &mut Err)
+    }
+
+    /// Opens the log of a damaged node for reading, without the entries up to `applied`. `on_damage` decides whether
+    /// damage is fatal. If it is not, the log ends before the first entry that is lost.
+    #[doc(hidden)]
+    pub fn open_after(
+        env: &Environment,
+        dir: &Path,
+        applied: Option<LogId>,
+        on_damage: &mut dyn FnMut(LogError) -> Result<(), LogError>,
+    ) -> Result<Self, LogError> {
         let media = Arc::clone(&env.media);
-        let durable_end = DurableEndFile::open(Arc::clone(&media), dir)?;
-        let segments = Segments::open(media, dir, env.sizes.segment_bytes, env.program)?;
+        let durable_end = DurableEndFile::open(Arc::clone(&media), dir, on_damage)?;
+        let settings = (env.sizes.segment_bytes, env.program);
+        let segments = Segments::open_after((media, dir), settings, applied, on_damage)?;
         let (_, last) = segments.bounds();
         let watermark = Watermark::new(last.map_or(0, |last| last.index + 1));
         let started = Syncer::start(watermark.clone(), &env.work);
@@ -124,6 +137,23 @@ impl LogStore {
             vote: Arc::default(),
             committed: Arc::default(),
         })
+    }
+
+    /// Purges a log that cannot be opened, up to an entry that a durable snapshot covers.
+    #[doc(hidden)]
+    pub fn purge_stopped(env: &Environment, dir: &Path, upto: LogId) -> Result<(), LogError> {
+        let path = dir.join(PURGED_FILE);
+        let purged: Option<LogId> = durable::load_with_spare(&*env.media, &path)?;
+        if purged < Some(upto) {
+            durable::store_with_spare(&*env.media, &path, &upto)?;
+        }
+        Ok(())
+    }
+
+    /// Gives every segment a parity, now and from now on. Blocking.
+    #[doc(hidden)]
+    pub fn keep_parity(&self) {
+        self.segments.lock().keep_parity();
     }
 
     /// Sets the id of this node, which may then lead.

@@ -57,7 +57,7 @@ pub(super) fn make_current(
     kv: &Rows,
 ) -> Result<(), StateMachineError> {
     let current = state.join("current");
-    durable::store(&*env.media, &current, &kv.generation())?;
+    durable::store_with_spare(&*env.media, &current, &kv.generation())?;
     Ok(())
 }
 

@@ -54,6 +54,8 @@ pub struct ProcessReport {
     pub writes_at_main_home: Option<bool>,
     /// The address of a metadata node that answers this process for an earlier start of the cluster.
     pub other_cluster: Option<String>,
+    /// The path of a file of this process that was damaged on its disk, and repaired, within the last week.
+    pub repaired_file: Option<String>,
 }
 
 impl ProcessReport {

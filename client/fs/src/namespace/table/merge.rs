@@ -1,6 +1,6 @@
 //! Merges the rows of the layers and of fjall in key order.
 
-use super::{ReadRows, TableError, storage};
+use super::{DamageMark, ReadRows, TableError};
 use fjall::Slice;
 use std::ops::Bound;
 
@@ -37,6 +37,7 @@ impl<'a> MergeSource<'a> {
 pub(in crate::namespace) struct Merge<'a> {
     sources: Vec<MergeSource<'a>>,
     reverse: bool,
+    damage: &'a DamageMark,
 }
 
 impl<'a> Merge<'a> {
@@ -62,7 +63,11 @@ impl<'a> Merge<'a> {
             });
             sources.push(Self::directed(entries, reverse));
         }
-        Ok(Self { sources, reverse })
+        Ok(Self {
+            sources,
+            reverse,
+            damage: rows.damage(),
+        })
     }
 
     fn directed(
@@ -106,7 +111,7 @@ impl<'a> Merge<'a> {
             let Some(item) = self.sources[index].take() else {
                 break;
             };
-            let (key, value) = item.map_err(storage("scan rows"))?;
+            let (key, value) = item.map_err(|error| self.damage.failed("scan rows", error))?;
             for older in &mut self.sources[index + 1..] {
                 if matches!(&older.head, Some(Ok((other, _))) if other.bytes() == key.bytes()) {
                     older.take();

@@ -71,3 +71,36 @@ fn fjall_is_not_used_if_its_newest_rows_are_missing() {
     table.shared.reopen(&operation(1, &[])).unwrap();
     assert_eq!(live(&table, 1), Some(100));
 }
+
+/// A start reads few blocks, so every mount used a damaged file again, and its rows could never be read.
+#[test]
+fn damage_that_a_read_has_met_keeps_the_table_from_opening_again() {
+    for is_scan in [false, true] {
+        let dir = scratch();
+        let table = NamespaceTable::open(dir.path()).unwrap();
+        let key = |number: u32| [&b"x"[..], &number.to_be_bytes()].concat();
+        let rows = (0..20_000).map(|number| (key(number).into(), key(number).into()));
+        table.base().unwrap().ingest(rows).unwrap();
+        drop(table);
+        let files = std::fs::read_dir(dir.path().join("keyspaces/1/tables")).unwrap();
+        for path in files.map(|file| file.unwrap().path()) {
+            let mut bytes = std::fs::read(&path).unwrap();
+            let middle = bytes.len() / 2;
+            bytes[middle] ^= 4;
+            std::fs::write(path, bytes).unwrap();
+        }
+        let table = NamespaceTable::open(dir.path()).unwrap();
+        assert!(!table.damage().is_set());
+        let view = table.view();
+        assert!(match is_scan {
+            true => view
+                .scan(b"x", b"y", &mut |_, _| Ok(ControlFlow::Continue(())))
+                .is_err(),
+            false => (0..20_000).any(|number| view.get(&key(number)).is_err()),
+        });
+        drop(view);
+        assert!(table.damage().is_set());
+        drop(table);
+        assert!(NamespaceTable::open(dir.path()).is_err());
+    }
+}

@@ -12,6 +12,8 @@ pub(in crate::session) enum DeadEnd {
     HistoryLost,
     #[error("this mount cannot take its next role in place")]
     OtherRole,
+    #[error("the local copy of the namespace is damaged")]
+    DamagedNamespace,
 }
 
 /// How the state that a session shows relates to the volume.

@@ -3,7 +3,7 @@
 use super::{NOT_VERIFIED, OpenError, Scan, damaged_journal, journal_error};
 use crate::store::append::{KIND_RECORD, meta_header};
 use crate::store::layout::{DatafileName, Stage};
-use crate::store::{datafile_error, io_error};
+use crate::store::{datafile_error, io_error, parity};
 use qsfs_disk::datafile::{Datafile, DatafileError, Tail};
 use qsfs_zstor::id::{DatafileId, Stream};
 use std::path::Path;
@@ -136,6 +136,7 @@ impl Scan<'_> {
         }
         copy.sync().map_err(fail)?;
         drop(copy);
+        parity::remove(&*self.media, &self.dir, id);
         let renamed = self
             .media
             .rename(&fresh, path)

@@ -1,6 +1,7 @@
 //! Describes the segments of a log for operators.
 
-use super::{LogEntryLocation, header, replay, segment_path};
+use super::scan::LogChange;
+use super::{LogEntryLocation, header, segment_path};
 use crate::environment::CommandSet;
 use crate::log::LogError;
 use qsfs_disk::datafile::{Datafile, FrameView, ScanReport};
@@ -30,10 +31,14 @@ pub fn inspect(media: &Arc<dyn Media>, dir: &Path) -> Result<Vec<(PathBuf, Strin
         let path = segment_path(dir, id);
         let mut locations = BTreeMap::new();
         let mut failure = None;
-        let mut visit = |frame: FrameView<'_>| {
-            if let Err(error) = replay(&path, id, frame, CommandSet::default(), &mut locations) {
-                failure.get_or_insert(error);
-            }
+        let mut visit = |frame: FrameView<'_>| match LogChange::parse(
+            &path,
+            id,
+            frame,
+            CommandSet::default(),
+        ) {
+            Ok(change) => change.apply(&mut locations),
+            Err(error) => failure = failure.take().or(Some(error)),
         };
         let read = Datafile::inspect(media, &path, header(id), &mut visit);
         let text = match (read, failure) {

@@ -542,4 +542,12 @@ findings! {
         advice: "Keep the originals, and write little until this ends. Check that the other home runs and has room. \
             `qsfs heal status` shows the rate, and any pause or limit.",
     }
+    SystemDiskDamaged {
+        name: "SYSTEM_DISK_DAMAGED",
+        section: Storage,
+        meaning: "The disk on which a machine keeps its settings, its metadata or its unpushed changes has damaged a \
+            file within the last week. The file was repaired, but more damage may follow.",
+        advice: "Check `dmesg` and `smartctl -a` on the machine that the text names, and replace that disk soon. To \
+            end the finding early, delete the file `last-repair` beside the repaired file.",
+    }
 }
