@@ -16,6 +16,7 @@ followed=(
   tutorial reinstall        # packaging/test/manual
   kubernetes                # packaging/test/kubernetes
   network                   # nat.rs
+  system-disk               # homes/rotting_disk.rs
   replace-authority         # authority.rs
 )
 
