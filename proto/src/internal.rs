@@ -14,5 +14,6 @@ pub use qsfs_types::internal::{
     JoinPreview, KEY_WAS_ROTATED, MIRROR_CHECK_EVERY_MS, MirrorReport, OFFSITE_WITHIN_MS,
     OffsiteStatus, POSITION_BYTES_MAX, PUT_OFF_MAX, PositionOrder, PreviewRequest, SafeState,
     SetAsideStatus, StorageClaim, StorageKind, SurvivingState, TimeGap, VolumeCapacity, VolumeFork,
-    VolumeForks, VolumeSegment, VolumeStorage, WitnessedTime, expected_shares, with_local_admin,
+    VolumeForks, VolumeLocations, VolumeSegment, VolumeStorage, WitnessedTime, expected_shares,
+    with_local_admin,
 };

@@ -129,6 +129,9 @@ pub enum Query {
     Offsite {
         volume: VolumeId,
     },
+    Locations {
+        volume: VolumeId,
+    },
 }
 
 impl Query {
@@ -143,6 +146,7 @@ impl Query {
             Self::Forks(_) => "forks",
             Self::StoredStripes { .. } => "stored_stripes",
             Self::Offsite { .. } => "offsite",
+            Self::Locations { .. } => "locations",
             Self::LostRecords { .. } => "lost_records",
             Self::OfferShard { .. } => "offer_shard",
             Self::SetAsideTail { .. } => "set_aside_tail",
@@ -221,4 +225,5 @@ pub enum Answer {
     Homes(Homes),
     Forks(VolumeForks),
     Offsite(crate::internal::OffsiteStatus),
+    Locations(crate::internal::VolumeLocations),
 }

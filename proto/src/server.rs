@@ -369,6 +369,12 @@ pub trait MetadService: Send + Sync + 'static {
         Ok(crate::internal::OffsiteStatus::default())
     }
 
+    /// Says at which locations a volume stays.
+    #[doc(hidden)]
+    fn locations(&self, _volume: VolumeId) -> Result<crate::internal::VolumeLocations, CallError> {
+        Ok(crate::internal::VolumeLocations::default())
+    }
+
     /// Reads a page of the records that cannot be read, and have a shard that is damaged or on a lost backend.
     #[doc(hidden)]
     fn lost_records(

@@ -174,9 +174,11 @@ async fn check_policies_without(connection: &ClusterConnection, id: u64) -> Resu
         .map(|one| (one.backend, one.disk()))
         .collect();
     let sites = SiteMap::new(client.backends().await?).with_disks(disks);
-    sites
-        .check_can_leave(BackendId(id), &volumes)
-        .map_err(MetadError::from)
+    for volume in volumes {
+        let locations = client.locations(volume.id).await?;
+        sites.check_volume_can_spare(BackendId(id), &volume, &locations)?;
+    }
+    Ok(())
 }
 
 async fn list(connection: &ClusterConnection, json: bool) -> anyhow::Result<()> {

@@ -19,12 +19,14 @@ use clap::{Args, Subcommand};
 use qsfs_admin::connection::ClusterConnection;
 use qsfs_admin::internal::ClusterChoice;
 use qsfs_admin::internal::ParseError;
-use qsfs_admin::internal::{policy_plan, policy_summary};
+use qsfs_admin::internal::{
+    PolicyRequest, check_space_at, locations_line, policy_plan, policy_summary,
+};
 use qsfs_admin::policy;
 pub(crate) use qsfs_admin::volume::NewVolume;
 use qsfs_admin::volume::SettingsChange;
 use qsfs_proto::api::{FsyncMode, Mutation, Volume, VolumeSettings};
-use qsfs_zstor::id::VolumeName;
+use qsfs_zstor::id::{LocationName, VolumeName};
 use qsfs_zstor::placement::RequiredSurvival;
 use qsfs_zstor::policy::Geometry;
 use serde_json::{Value, json};
@@ -119,12 +121,16 @@ pub(crate) struct CreateArguments {
     name: VolumeName,
     /// Number of data and parity shards per datafile [default: the geometry that meets --survive and with which
     /// the disks hold most]
-    #[arg(long, value_name = "K+M", required_unless_present = "survive")]
+    #[arg(long, value_name = "K+M", required_unless_present_any = ["survive", "locations"])]
     policy: Option<Geometry>,
     /// Failures that data must survive at the same time, such as location=1,node=1 [default: the most that
     /// --policy allows]
     #[arg(long, value_name = "location=N,node=N", value_parser = parse_survive)]
     survive: Option<RequiredSurvival>,
+    /// Locations at which a volume stays that need not survive the loss of one, or all [default: the main home if its
+    /// disks can meet the policy, otherwise all present locations]
+    #[arg(long, value_name = "NAME,...", value_delimiter = ',')]
+    locations: Vec<LocationName>,
     /// File to write the recovery kit to [default: ./NAME.kit]
     #[arg(long, value_name = "FILE")]
     kit: Option<PathBuf>,
@@ -144,9 +150,22 @@ pub(crate) struct PolicyChange {
     /// Failures that data must survive from now on, as for `volume create`
     #[arg(long, value_name = "location=N,node=N", value_parser = parse_survive)]
     survive: Option<RequiredSurvival>,
-    /// Carry out a change of the policy; without this option its plan is only printed
+    /// Locations at which the volume stays from now on, as for `volume create`; the agents move existing data there
+    #[arg(long, value_name = "NAME,...", value_delimiter = ',')]
+    locations: Vec<LocationName>,
+    /// Carry out a change of the policy or the locations; without this option its plan is only printed
     #[arg(long)]
     apply: bool,
+}
+
+impl PolicyChange {
+    fn request(&self) -> PolicyRequest<'_> {
+        PolicyRequest {
+            geometry: self.policy,
+            survive: self.survive,
+            locations: &self.locations,
+        }
+    }
 }
 
 /// Options for the settings of a volume.
@@ -271,11 +290,22 @@ async fn create_and_report(
         .kit
         .clone()
         .unwrap_or_else(|| PathBuf::from(format!("{}.kit", arguments.name)));
-    let backends = policy::sized_backends(connection).await?;
-    let new = NewVolume {
-        name: arguments.name.clone(),
+    let request = PolicyRequest {
         geometry: arguments.policy,
         survive: arguments.survive,
+        locations: &arguments.locations,
+    };
+    let placed = request.for_new_volume(connection).await?;
+    let policy = placed.as_ref().map(|placed| placed.policy);
+    let new = NewVolume {
+        name: arguments.name.clone(),
+        geometry: policy.map(|policy| policy.geometry).or(arguments.policy),
+        survive: policy
+            .map(|policy| RequiredSurvival {
+                locations: policy.survive_locations,
+                nodes: policy.survive_nodes,
+            })
+            .or(arguments.survive),
         settings: arguments
             .settings
             .change()
@@ -284,6 +314,12 @@ async fn create_and_report(
         keep_copy: true,
     };
     let volume = create(connection, new).await?;
+    // The kit must be named even if this fails.
+    let located = match placed {
+        Some(placed) => connection.apply(placed.mutation(volume.id)).await,
+        None => Ok(()),
+    };
+    let summary = describe_policy(connection, &volume).await;
     print(&format!(
         "volume {} created: {}\n\
          recovery kit: {}\n\
@@ -291,10 +327,11 @@ async fn create_and_report(
          volume\n\
          cannot be recovered without the kit. Everyone who has the kit can read the volume.\n",
         volume.name,
-        policy_summary(&volume.policy, &backends),
+        summary.unwrap_or_else(|_| format!("policy {}", volume.policy)),
         kit.canonicalize().unwrap_or(kit).display()
     ))?;
     let others = async {
+        located?;
         let change = arguments.settings.change();
         change.set_others(connection, volume.id).await?;
         storage_limit::set(connection, volume.id, arguments.settings.storage_limit).await?;
@@ -307,6 +344,20 @@ async fn create_and_report(
     others
         .await
         .context("not all options were set; repeat them with `qsfs volume set`")
+}
+
+/// Says what the policy of a volume survives, and in a further line where the volume stays.
+async fn describe_policy(
+    connection: &ClusterConnection,
+    volume: &Volume,
+) -> anyhow::Result<String> {
+    let backends = policy::sized_backends(connection).await?;
+    let locations = connection.client().locations(volume.id).await?;
+    let summary = policy_summary(&volume.policy, &locations.select(&backends));
+    Ok(match locations_line(&locations, &backends) {
+        Some(line) => format!("{summary}\n{line}; --locations changes that"),
+        None => summary,
+    })
 }
 
 /// A volume as JSON, with ids in hexadecimal as everywhere else.
@@ -367,12 +418,12 @@ async fn info(connection: &ClusterConnection, name: &VolumeName, json: bool) -> 
     if json {
         let mut shown = to_json(&volume);
         shown["retention"] = json!(retention);
+        shown["locations"] = json!(connection.client().locations(volume.id).await?.names);
         shown["storage"] = storage.map(storage_limit::to_json).into();
         shown["settings"]["fsync"] = fsync.to_string().into();
         shown["settings"]["offsite_within_ms"] = within_ms.into();
         return print_json("volume", &shown);
     }
-    let backends = policy::sized_backends(connection).await?;
     let settings = &volume.settings;
     let writer = volume.lease.as_ref().map_or("none".to_owned(), |lease| {
         format!(
@@ -386,7 +437,7 @@ async fn info(connection: &ClusterConnection, name: &VolumeName, json: bool) -> 
          push interval {}, datafile size {}, quota {}, fsync {fsync}\noffsite within {within}\n{}\n{}",
         volume.name,
         volume.id,
-        policy_summary(&volume.policy, &backends),
+        describe_policy(connection, &volume).await?,
         volume.epoch,
         volume.head.datafile,
         volume.head.recover_from,
@@ -414,7 +465,7 @@ async fn set(
         && arguments.offsite_within_ms.is_none()
         && arguments.storage_limit.is_none()
         && arguments.kit_recovers_cluster.is_none();
-    if change.policy.is_some() || change.survive.is_some() {
+    if change.request().is_given() {
         set_policy(connection, &volume, change, arguments.storage_limit).await?;
         if !change.apply {
             return Ok(());
@@ -423,7 +474,7 @@ async fn set(
     if let Some(retain) = retain {
         retention::set(connection, &volume, retain).await?;
     }
-    if unchanged && (retain.is_some() || change.policy.is_some() || change.survive.is_some()) {
+    if unchanged && (retain.is_some() || change.request().is_given()) {
         return Ok(());
     }
     if arguments.push_interval.is_some() {
@@ -448,17 +499,16 @@ async fn set_policy(
     change: &PolicyChange,
     new_storage_limit: Option<u64>,
 ) -> anyhow::Result<()> {
-    let policy = policy::choose_and_warn(connection, change.policy, change.survive, notice).await?;
-    policy::check_space(connection, volume, policy).await?;
+    let placed = change.request().for_volume(connection, volume).await?;
+    if let Some(warning) = &placed.warning {
+        notice(&format!("warning: {warning}"));
+    }
+    let policy = placed.policy;
+    check_space_at(connection, volume, policy, &placed.locations).await?;
     policy::check_storage_limit(connection, volume, policy, new_storage_limit).await?;
-    let plan = policy_plan(connection, volume, &policy).await?;
+    let plan = policy_plan(connection, volume, &policy, &placed.locations).await?;
     if change.apply {
-        connection
-            .apply(Mutation::SetPolicy {
-                volume: volume.id,
-                policy,
-            })
-            .await?;
+        connection.apply(placed.mutation(volume.id)).await?;
     }
     print_plan(&plan, change.apply)
 }

@@ -20,7 +20,7 @@ use parking_lot::{Mutex, RwLock};
 use qsfs_link::Class;
 use qsfs_proto::api::{Backend, Intent, MetadError, Verdict};
 use qsfs_proto::backoff::Backoff;
-use qsfs_proto::internal::expected_shares;
+use qsfs_proto::internal::{VolumeLocations, expected_shares};
 use qsfs_zdb::client::{ClientConfig, ClientError, ClientTls, Password, Traffic, ZdbClient};
 use qsfs_zstor::id::{BackendId, LocationName, Stream, VolumeId};
 use qsfs_zstor::internal::{DiskShares, SizedBackend};
@@ -312,8 +312,10 @@ pub struct Backends {
     disks: Mutex<BTreeMap<BackendId, BackendId>>,
     /// The number of backends whose disks wait for their time of maintenance.
     pub(crate) resting: Mutex<usize>,
-    /// The volume whose storage limit applies.
+    /// The volume whose storage limit and locations apply.
     volume: Option<VolumeId>,
+    /// New shards go only to these locations, and only their space counts.
+    locations: Mutex<VolumeLocations>,
     /// The location of this client, if the user has named it.
     named_home: Option<LocationName>,
     limited: Mutex<LimitedSpace>,
@@ -344,6 +346,7 @@ impl Backends {
             disks: Mutex::default(),
             resting: Mutex::default(),
             volume: None,
+            locations: Mutex::default(),
             named_home: None,
             limited: Mutex::default(),
             failed: Mutex::default(),
@@ -354,7 +357,7 @@ impl Backends {
         }
     }
 
-    /// Makes all figures of space obey the storage limit of this volume.
+    /// Makes all figures of space obey the storage limit and the locations of this volume.
     pub(crate) fn for_volume(self, volume: VolumeId) -> Self {
         Self {
             volume: Some(volume),
@@ -374,7 +377,13 @@ impl Backends {
         // Placement works without these facts, so a failure is ignored. A new leader has no facts yet; then the facts
         // from the old leader remain in use.
         let asked = Instant::now();
-        let (facts, ()) = tokio::join!(self.cluster.backend_facts(), self.refresh_storage_limit());
+        let (facts, (), locations) = tokio::join!(
+            self.cluster.backend_facts(),
+            self.refresh_storage_limit(),
+            self.read_locations(&listed)
+        );
+        // A new location must not become known before the client knows whether the volume may use it.
+        *self.locations.lock() = locations?;
         let facts = facts.unwrap_or_default();
         let ids: BTreeSet<BackendId> = listed.iter().map(|backend| backend.id).collect();
         if !facts.is_empty() {
@@ -413,6 +422,36 @@ impl Backends {
         Ok(())
     }
 
+    async fn read_locations(&self, listed: &[Backend]) -> Result<VolumeLocations, MetadError> {
+        match self.volume {
+            Some(volume) if listed.iter().any(|one| one.location != listed[0].location) => {
+                self.cluster.locations(volume).await
+            }
+            _ => Ok(VolumeLocations::default()),
+        }
+    }
+
+    /// The locations at which the volume stays.
+    pub(crate) fn locations(&self) -> VolumeLocations {
+        self.locations.lock().clone()
+    }
+
+    /// Whether a backend is at a location of the volume.
+    pub(crate) fn is_own(&self, id: BackendId) -> bool {
+        self.describe(id)
+            .is_some_and(|backend| self.locations().allows(&backend.location))
+    }
+
+    /// Those of the `known` backends that are at the locations of the volume.
+    fn own<'a>(
+        &self,
+        known: &'a BTreeMap<BackendId, ConnectedBackend>,
+    ) -> impl Iterator<Item = &'a Backend> + use<'a> {
+        let locations = self.locations();
+        let all = known.values().map(|known| &known.backend);
+        all.filter(move |backend| locations.allows(&backend.location))
+    }
+
     /// Adds the unknown backends of a list that may be outdated. The next refresh corrects them.
     pub(crate) fn add_unknown(&self, listed: Vec<Backend>) {
         let mut known = self.known.write();
@@ -424,13 +463,11 @@ impl Backends {
         }
     }
 
-    /// Whether all backends of some location are down or lost, and are still expected to serve.
+    /// Whether all backends of some location of the volume are down or lost, and are still expected to serve.
     pub(crate) fn is_any_location_absent(&self) -> bool {
         let known = self.known.read();
         let backends = || {
-            known
-                .values()
-                .map(|known| &known.backend)
+            self.own(&known)
                 .filter(|backend| backend.intent == Intent::Serve)
         };
         let up = backends().filter(|backend| backend.verdict < Verdict::Down);
@@ -636,10 +673,15 @@ impl Backends {
 
     /// Like [`Self::candidates`], as inputs of placement.
     pub(crate) fn sized_candidates(&self, without: &BTreeSet<BackendId>) -> Vec<SizedBackend> {
+        self.locations().select(&self.candidates_anywhere(without))
+    }
+
+    /// Like [`Self::sized_candidates`], but also beyond the locations of the volume, where repairs may put its shards.
+    pub(crate) fn candidates_anywhere(&self, without: &BTreeSet<BackendId>) -> Vec<SizedBackend> {
         self.candidates_for(Stream::Data, without)
     }
 
-    /// The backends that may get new shards, each with the room that this stream may take.
+    /// The backends at all locations that take shards, each with the room that this stream may take.
     pub(crate) fn candidates_for(
         &self,
         stream: Stream,
@@ -688,14 +730,11 @@ impl Backends {
     /// or lost.
     pub(crate) fn only_one_left(&self, full: &BTreeSet<BackendId>) -> Option<BackendId> {
         let known = self.known.read();
-        let mut living = known
-            .values()
-            .map(|known| &known.backend)
-            .filter(|backend| {
-                backend.intent == Intent::Serve
-                    && !full.contains(&backend.id)
-                    && matches!(backend.verdict, Verdict::Up | Verdict::Suspect)
-            });
+        let mut living = self.own(&known).filter(|backend| {
+            backend.intent == Intent::Serve
+                && !full.contains(&backend.id)
+                && matches!(backend.verdict, Verdict::Up | Verdict::Suspect)
+        });
         let first = living.next()?;
         living.next().is_none().then_some(first.id)
     }
@@ -788,9 +827,8 @@ impl Backends {
         let known = self.known.read();
         let mut total = Vec::new();
         let mut free = Vec::new();
-        let staying = known
-            .values()
-            .map(|known| &known.backend)
+        let staying = self
+            .own(&known)
             .filter(|backend| backend.verdict != Verdict::Lost && backend.intent == Intent::Serve);
         for backend in staying {
             let freed_bytes = freed.get(&backend.id).copied().unwrap_or(0);
@@ -813,17 +851,13 @@ impl Backends {
         let deleting = self.deleting.read();
         let free_space = self.free_space.read();
         let known = self.known.read();
-        expected_shares(
-            policy,
-            &Vec::from_iter(known.values().map(|known| &known.backend)),
-            |backend| {
-                let freed = deleting.bytes.get(&backend.id).copied().unwrap_or(0);
-                backend.sized(
-                    self.disk_of(backend.id),
-                    room_bytes(&free_space, backend, freed),
-                )
-            },
-        )
+        expected_shares(policy, &Vec::from_iter(self.own(&known)), |backend| {
+            let freed = deleting.bytes.get(&backend.id).copied().unwrap_or(0);
+            backend.sized(
+                self.disk_of(backend.id),
+                room_bytes(&free_space, backend, freed),
+            )
+        })
     }
 
     /// Estimates the room for data that stopgaps take, and give back when it is needed. The shards that they replace
@@ -831,10 +865,7 @@ impl Backends {
     pub(crate) fn stopgap_room(&self, policy: &Policy) -> u64 {
         let deleting = self.deleting.read();
         let known = self.known.read();
-        let serving = known
-            .values()
-            .map(|known| &known.backend)
-            .filter(|one| one.intent == Intent::Serve);
+        let serving = self.own(&known).filter(|one| one.intent == Intent::Serve);
         let (lost, others): (Vec<_>, Vec<_>) =
             serving.partition(|one| one.verdict == Verdict::Lost);
         let replaced_bytes: u64 = lost

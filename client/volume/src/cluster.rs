@@ -13,7 +13,7 @@ use qsfs_proto::api::{
     PlacementAnswer, RESTORED_GRACE_MS, Retention, Secret, Volume, VolumeTail,
 };
 use qsfs_proto::client::MetadClient;
-use qsfs_proto::internal::{OffsiteStatus, VolumeStorage};
+use qsfs_proto::internal::{OffsiteStatus, VolumeLocations, VolumeStorage};
 use qsfs_proto::status::{Finding, FindingKind};
 use qsfs_zstor::id::{BackendId, DatafileId, Epoch, LocationName, Stream, VolumeId, VolumeName};
 use qsfs_zstor::record::EncodingRecord;
@@ -104,6 +104,12 @@ pub trait Cluster: Send + Sync + 'static {
     #[doc(hidden)]
     async fn offsite(&self, _volume: VolumeId) -> Result<OffsiteStatus, MetadError> {
         Ok(OffsiteStatus::default())
+    }
+
+    /// Reads at which locations a volume stays.
+    #[doc(hidden)]
+    async fn locations(&self, _volume: VolumeId) -> Result<VolumeLocations, MetadError> {
+        Ok(VolumeLocations::default())
     }
 
     /// Reads these access rules of a volume. A rule that was not set is empty.
@@ -264,6 +270,10 @@ impl Cluster for MetadClient {
 
     async fn offsite(&self, volume: VolumeId) -> Result<OffsiteStatus, MetadError> {
         Self::offsite(self, volume).await
+    }
+
+    async fn locations(&self, volume: VolumeId) -> Result<VolumeLocations, MetadError> {
+        Self::locations(self, volume).await
     }
 
     async fn storage_limit(&self, volume: VolumeId) -> Result<Option<VolumeStorage>, MetadError> {

@@ -228,7 +228,11 @@ impl VolumeStore {
     /// Whether copies would cross the internet although the disks have ample room.
     pub(crate) fn spares_link(&self) -> bool {
         let mut spaces = self.space().into_iter().chain(self.space_at_policy(0));
-        !self.backends.remote().is_empty() && !spaces.any(VolumeSpace::is_low)
+        self.backends
+            .remote()
+            .iter()
+            .any(|id| self.backends.is_own(*id))
+            && !spaces.any(VolumeSpace::is_low)
     }
 
     pub(crate) fn is_any_location_absent(&self) -> bool {

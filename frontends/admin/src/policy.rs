@@ -1,7 +1,8 @@
 //! Chooses the policy of a volume from the backends of the cluster.
 
+pub(crate) mod locations;
 pub(crate) mod plan;
-mod space;
+pub(crate) mod space;
 
 pub use space::{check_space, check_storage_limit};
 
@@ -9,6 +10,7 @@ use crate::CommandError;
 use crate::connection::ClusterConnection;
 use qsfs_proto::ErrorKind;
 use qsfs_proto::api::{Intent, Verdict};
+use qsfs_proto::internal::VolumeLocations;
 use qsfs_zstor::internal::{SizedBackend, advised_policy, check_placeable};
 use qsfs_zstor::placement::{
     Candidate, RequiredSurvival, UnmetPolicy, safest_policy, smallest_policy,
@@ -27,15 +29,31 @@ pub struct ChosenPolicy {
 /// Chooses a policy that the backends can meet, and fills in the parts that the user has not specified.
 ///
 /// Backends that are down count, because a policy lasts for years and an outage does not. Lost backends do not count,
-/// because metad refuses to count them.
+/// because metad refuses to count them. A policy that names no location is made for the disks of the main home, if
+/// these suffice, because a new volume then stays there.
 pub async fn choose(
     connection: &ClusterConnection,
     geometry: Option<Geometry>,
     survive: Option<RequiredSurvival>,
 ) -> anyhow::Result<ChosenPolicy> {
     let all = in_service(connection).await?;
+    let anywhere = choose_at(&all, &VolumeLocations::default(), geometry, survive)?;
+    if anywhere.policy.survive_locations > 0 {
+        return Ok(anywhere);
+    }
+    let main = connection.client().homes().await?.main;
+    Ok(choose_at(&all, &VolumeLocations::of(&main), geometry, survive).unwrap_or(anywhere))
+}
+
+/// Like [`choose`], for those of `all` backends that are at these locations.
+fn choose_at(
+    all: &[(Verdict, SizedBackend)],
+    locations: &VolumeLocations,
+    geometry: Option<Geometry>,
+    survive: Option<RequiredSurvival>,
+) -> Result<ChosenPolicy, CommandError> {
     let choose_with = |counts: fn(Verdict) -> bool| {
-        let backends = with_verdict(&all, counts);
+        let backends = locations.select(&with_verdict(all, counts));
         let candidates = Vec::from_iter(backends.iter().cloned().map(Candidate::from));
         let policy = match (geometry, survive) {
             (Some(geometry), None) => safest_policy(geometry, &candidates)?,

@@ -251,7 +251,10 @@ impl Provisioner {
             }
             chosen => chosen?.policy,
         };
-        let shares = DiskShares::of(&policy, &policy::sized_backends(&connection).await?);
+        let shares = DiskShares::of(
+            &policy,
+            &qsfs_admin::internal::backends_of_new_volume(&connection, &policy).await?,
+        );
         Ok(csi::GetCapacityResponse {
             available_capacity: shares.free_bytes().cast_signed(),
         })

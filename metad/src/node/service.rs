@@ -38,14 +38,16 @@ use qsfs_proto::api::{
 use qsfs_proto::ca::CertificateAuthority;
 use qsfs_proto::client::PAGE_MAX;
 use qsfs_proto::identity::PeerIdentity;
-use qsfs_proto::internal::{Homes, JoinPreview, OffsiteStatus, PreviewRequest, VolumeStorage};
+use qsfs_proto::internal::{
+    Homes, JoinPreview, OffsiteStatus, PreviewRequest, VolumeLocations, VolumeStorage,
+};
 use qsfs_proto::server::{
     CallError, Consistency, Directory, MetadService, RecordPage, RequestId, RetentionService, Watch,
 };
 use qsfs_proto::status::Status;
 use qsfs_proto::watch::WatchRequest;
 use qsfs_zstor::id::{AgentId, BackendId, DatafileId, MetadId, Stream, VolumeId, VolumeName};
-use qsfs_zstor::internal::{SizedBackend, place};
+use qsfs_zstor::internal::SizedBackend;
 use qsfs_zstor::record::EncodingRecord;
 use std::sync::Arc;
 use std::time::Duration;
@@ -460,14 +462,13 @@ impl MetadService for Service {
         shard_bytes: u64,
     ) -> Result<PlacementAnswer, CallError> {
         let volume = self.require_volume(volume)?;
+        let locations = self.locations(volume.id)?;
         let place_on = |candidates: Result<Vec<SizedBackend>, KvError>| {
             let candidates = candidates.map_err(|error| unreadable_state(&error))?;
-            Ok::<_, CallError>(place(
+            Ok::<_, CallError>(locations.place_with_parity_elsewhere(
                 &volume.policy,
-                volume.policy.geometry,
                 shard_bytes,
                 &candidates,
-                &[],
             ))
         };
         let placed = match place_on(candidates(&self.consensus, &self.memory))? {
@@ -629,6 +630,13 @@ impl MetadService for Service {
                 is_counting: true,
                 ..OffsiteStatus::default()
             })
+        })
+    }
+
+    fn locations(&self, volume: VolumeId) -> Result<VolumeLocations, CallError> {
+        self.read(|state| match state.kept_volume(volume)? {
+            Some(volume) => state.locations_of(&volume, &state.sites()?),
+            None => Ok(VolumeLocations::default()),
         })
     }
 

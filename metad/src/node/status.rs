@@ -10,6 +10,7 @@ pub mod findings;
 mod forecast;
 mod kits;
 mod layout;
+mod locations;
 mod margin;
 mod metads;
 mod mirrors;
@@ -61,7 +62,7 @@ use qsfs_proto::api::{Backend, BackendFacts, Intent, Member, Verdict, Volume};
 use qsfs_proto::api::{ClientReport, FollowerReport, TailSegment};
 use qsfs_proto::clock;
 use qsfs_proto::identity::PeerIdentity;
-use qsfs_proto::internal::{MirrorReport, with_local_admin};
+use qsfs_proto::internal::{MirrorReport, VolumeLocations, with_local_admin};
 use qsfs_proto::server::may_access_volume;
 use qsfs_proto::status::{
     BackendState, BackendStatus, Finding, LossBudget, QuorumStatus, ResilverStatus, RotStatus,
@@ -70,7 +71,6 @@ use qsfs_proto::status::{
 use qsfs_zstor::id::{BackendId, MetadId};
 use qsfs_zstor::internal::DiskShares;
 use qsfs_zstor::placement::RequiredSurvival;
-use qsfs_zstor::policy::Policy;
 pub(super) use record_scan::RecordScans;
 use shared_mounts::SharedMounts;
 use std::collections::BTreeMap;
@@ -95,6 +95,7 @@ struct LeaderView {
     health: BTreeMap<qsfs_zstor::id::VolumeId, VolumeHealth>,
     safe_states: safe_state::SafeStates,
     offsite: BTreeMap<qsfs_zstor::id::VolumeId, qsfs_proto::internal::OffsiteStatus>,
+    whereabouts: locations::AllWhereabouts,
     resilver: ResilverStatus,
     bad_shards: u64,
     unreached: Vec<UnreachableAgent>,
@@ -106,14 +107,22 @@ struct LeaderView {
     counting: bool,
 }
 
+impl LeaderView {
+    fn locations_of(&self, volume: &Volume) -> VolumeLocations {
+        let known = self.whereabouts.get(&volume.id);
+        known
+            .map(|known| known.locations.clone())
+            .unwrap_or_default()
+    }
+}
+
 /// What is read from the replicated state.
 struct StateView {
     volumes: Vec<(Volume, VolumeTotals, Drills)>,
     kits: Vec<VolumeKit>,
     backends: Vec<(Backend, BackendLoad)>,
     sites: SiteMap,
-    /// The policy of the largest volume.
-    main_policy: Option<Policy>,
+    largest_volume: Option<Volume>,
     /// The volumes whose tails a backend holds.
     tails: BTreeMap<BackendId, Vec<Volume>>,
     segments: BTreeMap<qsfs_zstor::id::VolumeId, Vec<TailSegment>>,
@@ -235,9 +244,9 @@ pub(super) async fn gather(
     });
     view.findings.extend(repaired.unwrap_or_default());
     let capacity = ClusterCapacity::new(&state.sites, &state.backends, &view.facts);
-    let room_bytes = state
-        .main_policy
-        .and_then(|policy| capacity.room_for_shards(&policy));
+    let largest = state.largest_volume.as_ref();
+    let room_bytes = largest
+        .and_then(|volume| capacity.room_for_shards(&volume.policy, &view.locations_of(volume)));
     let full_in_s =
         room_bytes.and_then(|room| usage.full_in_s(capacity.stored_bytes, room, wall_ms));
     Ok(assemble(
@@ -302,7 +311,7 @@ fn state_view(state: &State<&Rows>, now_ms: u64) -> Result<StateView, KvError> {
         kits,
         backends,
         sites: state.sites()?,
-        main_policy: largest_volume(state)?.map(|volume| volume.policy),
+        largest_volume: largest_volume(state)?,
         tails: state.tails_by_backend()?,
         segments,
         stranded,
@@ -364,6 +373,7 @@ fn leader_view(
         followers: tails::followers(term.processes.values(), wall_ms),
         shared_mounts: SharedMounts::new(term.processes.values(), wall_ms),
         health: health(&term.index),
+        whereabouts: locations::of_all(&term.index),
         safe_states,
         offsite: BTreeMap::new(),
         resilver: ResilverStatus {
@@ -413,6 +423,7 @@ async fn follower_view(consensus: &Consensus, scans: &RecordScans) -> LeaderView
         followers: Vec::new(),
         shared_mounts: SharedMounts::default(),
         health: count.health.clone(),
+        whereabouts: count.whereabouts.clone(),
         safe_states: count.safe_states.clone(),
         offsite: BTreeMap::new(),
         resilver: ResilverStatus {
@@ -504,7 +515,14 @@ fn assemble(
             if let Some(exposed) = tails::judge_exposure(state, view, volume, &mut inputs.status) {
                 inputs.status.survives = format!("{} {exposed}", inputs.status.survives);
             }
-            disks_needed.extend(capacity.describe(volume, &mut inputs.status));
+            if let Some(whereabouts) = view.whereabouts.get(&volume.id) {
+                locations::describe(whereabouts, &mut inputs.status);
+            }
+            disks_needed.extend(capacity.describe(
+                volume,
+                &view.locations_of(volume),
+                &mut inputs.status,
+            ));
             inputs
         })
         .collect();
@@ -604,6 +622,8 @@ fn find_in_volume(
     found: &mut Vec<Finding>,
 ) {
     state.retention.find_in_volume(volume, found);
+    let whereabouts = view.whereabouts.get(&volume.id);
+    found.extend(whereabouts.and_then(|known| locations::find(volume.name.as_str(), known)));
     if let Some((waiting, health)) = view
         .offsite
         .get(&volume.id)
@@ -671,7 +691,11 @@ fn volume_inputs(
     let untouched = || LossBudget {
         locations: volume.policy.survive_locations,
         nodes: volume.policy.survive_nodes,
-        backends: DiskShares::of(&volume.policy, &sites.in_service()).losable_disks(),
+        backends: DiskShares::of(
+            &volume.policy,
+            &view.locations_of(volume).select(&sites.in_service()),
+        )
+        .losable_disks(),
     };
     let said = report
         .map(|writer| writer.report.clone())
@@ -728,6 +752,8 @@ fn volume_inputs(
             limited_by: Vec::new(),
             survives: String::new(),
             advice: String::new(),
+            locations: Vec::new(),
+            depends_on: Vec::new(),
             snapshot_bytes: said.snapshot_bytes,
         },
         push_interval_ms: volume.settings.push_interval_ms,

@@ -2,6 +2,7 @@
 
 pub use crate::fake_metad::FakeMetad;
 pub use crate::plan::limit_shortage::limit_reserve_bytes;
+pub use crate::plan::locations::Whereabouts;
 pub use crate::plan::names::{has_outdated_geometry, names_without_margin, wider_stripe};
 pub use crate::plan::needed_copies::volume_that_needs;
 pub use crate::plan::offers::{lost_records, rebuild_for_offer};

@@ -3,6 +3,7 @@
 use crate::state::State;
 use crate::state::kv::{Kv, KvError};
 use qsfs_types::api::{Backend, Intent, MetadError, PlacementAnswer, Verdict, Volume};
+use qsfs_types::internal::VolumeLocations;
 use qsfs_types::status::LossBudget;
 use qsfs_zstor::id::{BackendId, VolumeName};
 use qsfs_zstor::internal::{DiskShares, SizedBackend, advised_policy, check_placeable};
@@ -67,6 +68,39 @@ impl SiteMap {
         serving
             .map(|one| self.sized(one, one.capacity_bytes))
             .collect()
+    }
+
+    /// Returns the part of this map that a volume at these locations may use.
+    #[doc(hidden)]
+    pub fn within(&self, locations: &VolumeLocations) -> Self {
+        let mut own = self.clone();
+        own.backends
+            .retain(|_, backend| locations.allows(&backend.location));
+        own
+    }
+
+    /// Like [`Self::check_can_leave`], for one volume that stays at these locations.
+    #[doc(hidden)]
+    pub fn check_volume_can_spare(
+        &self,
+        leaving: BackendId,
+        volume: &Volume,
+        locations: &VolumeLocations,
+    ) -> Result<(), BackendNeeded> {
+        let own = self.within(locations);
+        if own.backend(leaving).is_none() {
+            return Ok(());
+        }
+        let checked = own.check_can_leave(leaving, std::slice::from_ref(volume));
+        checked.map_err(|mut needed| {
+            if own.in_service().len() < self.in_service().len() {
+                needed.or_else += &format!(
+                    ". The volume stays at {locations}; `qsfs volume set {} --locations` lets it use other locations",
+                    volume.name
+                );
+            }
+            needed
+        })
     }
 
     /// Like [`check_can_leave`], and knows which backends share a disk.

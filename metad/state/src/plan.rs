@@ -12,10 +12,13 @@
 //! nothing. The compare-and-swap on the record makes a duplicate rebuild harmless.
 //!
 //! Invariants:
-//! - a record has one job at a time, because every swap raises its version;
+//! - a record has one job at a time, because every swap raises its version. Only a rebuild at home may replace a job
+//!   on the link, which its agent then ends without a swap, as it does with a job that has expired;
 //! - a shard is only sent to a backend that is up, serving and connected to this leader;
-//! - a shard only moves if the record then survives strictly more, or to empty a draining backend. So re-silvering
-//!   comes to an end. The moves of [`rebalance`] wait for that end, and never reduce what a record survives;
+//! - a shard only moves if the record then survives strictly more, to empty a draining backend, or to return to the
+//!   locations of its volume. So re-silvering comes to an end. The moves of [`rebalance`] wait for that end, and never
+//!   reduce what a record survives;
+//! - only a shard that is lost, or that shares its only disk with the other copy, leaves the locations of its volume;
 //! - a record loses a shard only if it is a stopgap whose space is needed for new data, and `k` shards stay readable;
 //! - no deletion takes away a state that would survive a loss, unless a write fails without its room.
 
@@ -27,6 +30,7 @@ pub mod facts;
 pub mod free_space;
 pub mod index;
 pub(crate) mod limit_shortage;
+pub(crate) mod locations;
 pub(crate) mod names;
 mod names_reserve;
 pub(crate) mod needed_copies;

@@ -32,6 +32,7 @@ pub mod graces;
 mod key_proofs;
 pub mod kv;
 mod lease_holders;
+pub(crate) mod locations;
 #[doc(hidden)]
 pub(crate) mod lost_changes;
 mod main_location;
@@ -426,6 +427,10 @@ fn run<K: Kv>(
             Ok(Reply::Applied(Applied::Done))
         }
         Command::LimitTokenToCopy(hash) => members::limit_token_to_copy(state, hash),
+        Command::NoteLocations(volume) => {
+            locations::note(state, *volume)?;
+            Ok(Reply::Applied(Applied::Done))
+        }
         Command::Group(_) => Err(MetadError::Invalid("a group within a group".into()).into()),
     }
 }
@@ -512,6 +517,11 @@ fn mutate<K: Kv>(
         }
         Mutation::RenameVolume { volume, name } => volumes::rename(state, *volume, name),
         Mutation::SetPolicy { volume, policy } => volumes::set_policy(state, *volume, *policy),
+        Mutation::SetLocations {
+            volume,
+            policy,
+            locations,
+        } => locations::set(state, *volume, *policy, locations),
         Mutation::SetTailLog { volume, log } => tails::set_log(state, *volume, log),
         Mutation::SetOffsiteWithin { volume, within_ms } => {
             offsite::set(state, *volume, *within_ms, now_ms)

@@ -1,9 +1,9 @@
-//! Reads of access rules, storage limits and `--offsite-within`. Metadata nodes of a version without them refuse these
-//! reads as invalid, which means that the defaults apply.
+//! Reads of access rules, storage limits, locations and `--offsite-within`. Metadata nodes of a version without them
+//! refuse these reads as invalid, which means that the defaults apply.
 
 use super::{MetadClient, wrong_answer};
 use crate::api::{MetadError, Secret};
-use crate::internal::{OFFSITE_WITHIN_MS, OffsiteStatus, VolumeStorage};
+use crate::internal::{OFFSITE_WITHIN_MS, OffsiteStatus, VolumeLocations, VolumeStorage};
 use crate::query::{Answer, Query};
 use qsfs_zstor::id::VolumeId;
 
@@ -34,6 +34,17 @@ impl MetadClient {
                 within_ms: *OFFSITE_WITHIN_MS.start(),
                 ..OffsiteStatus::default()
             }),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Reads at which locations a volume stays.
+    #[doc(hidden)]
+    pub async fn locations(&self, volume: VolumeId) -> Result<VolumeLocations, MetadError> {
+        match self.ask(Query::Locations { volume }).await {
+            Ok(Answer::Locations(locations)) => Ok(locations),
+            Ok(_) => Err(wrong_answer()),
+            Err(MetadError::Invalid(_)) => Ok(VolumeLocations::default()),
             Err(error) => Err(error),
         }
     }

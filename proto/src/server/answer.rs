@@ -71,6 +71,7 @@ impl GrpcService {
                 Answer::Records(self.retention()?.stored_stripes(volume, &datafiles)?)
             }
             Query::Offsite { volume } => Answer::Offsite(service.offsite(volume)?),
+            Query::Locations { volume } => Answer::Locations(service.locations(volume)?),
             Query::LostRecords { volume, first } => {
                 Answer::Records(service.lost_records(volume, first)?)
             }

@@ -97,6 +97,7 @@ pub(super) fn permit_mutation(
         | Mutation::DeleteVolume { volume }
         | Mutation::RemoveVolume { volume, .. }
         | Mutation::SetOffsiteWithin { volume, .. }
+        | Mutation::SetLocations { volume, .. }
         | Mutation::SetFsync { volume, .. }
         | Mutation::SetRetention { volume, .. }
         | Mutation::SetKitRecovery { volume, .. } => Allowed::Provisioner(*volume),
@@ -209,6 +210,7 @@ pub(super) fn permit_query(caller: &PeerIdentity, query: &Query) -> Result<(), M
         | Query::Forks(volume)
         | Query::StoredStripes { volume, .. }
         | Query::Offsite { volume }
+        | Query::Locations { volume }
         | Query::LostRecords { volume, .. }
         | Query::SetAsideTail { volume, .. }
         | Query::Retention(volume)

@@ -178,6 +178,8 @@ table!(mutations: Mutation;
     Mutation::SetPolicy { .. } => ADMIN, Mutation::SetPolicy { volume: own(), policy: volume(1).policy };
     Mutation::SetTailLog { .. } => VOLUME, Mutation::SetTailLog { volume: own(), log: Default::default() };
     Mutation::SetOffsiteWithin { .. } => ADMIN, Mutation::SetOffsiteWithin { volume: own(), within_ms: 0 };
+    Mutation::SetLocations { .. } => ADMIN,
+        Mutation::SetLocations { volume: own(), policy: volume(1).policy, locations: vec![] };
     Mutation::SetFsync { .. } => ADMIN, Mutation::SetFsync { volume: own(), mode: Default::default() };
     Mutation::ReportMirror { forget: false, .. } => READERS,
         Mutation::ReportMirror { volume: own(), report: Default::default(), forget: false };
@@ -271,6 +273,7 @@ table!(queries: Query;
     Query::Forks(_) => DATA, Query::Forks(own());
     Query::StoredStripes { .. } => DATA, Query::StoredStripes { volume: own(), datafiles: vec![] };
     Query::Offsite { .. } => DATA, Query::Offsite { volume: own() };
+    Query::Locations { .. } => DATA, Query::Locations { volume: own() };
     Query::LostRecords { .. } => DATA, Query::LostRecords { volume: own(), first: DatafileId(0) };
     Query::OfferShard { .. } => VOLUME,
         Query::OfferShard { volume: own(), datafile: DatafileId(1), shard: 0, backend: BackendId(1) };

@@ -110,6 +110,7 @@ wire_oneof!(Mutation in mutation;
         FenceClients = FenceClients { names },
         SetTailLog = SetTailLog { volume, log },
         SetOffsiteWithin = SetOffsiteWithin { volume, within_ms },
+        SetLocations = SetLocations { volume, policy, locations },
         SetFsync = SetFsync { volume, mode },
         SetHandover = SetHandover { volume, handover },
         SetLabelSecret = SetLabelSecret { volume, epoch, secret },
@@ -150,6 +151,7 @@ wire_oneof!(Query in query;
         Tombstones = AskTombstones { volume, datafile, backend, shard },
         StoredStripes = AskStoredStripes { volume, datafiles },
         Offsite = AskOffsite { volume },
+        Locations = AskLocations { volume },
         LostRecords = AskLostRecords { volume, first },
         OfferShard = AskOfferShard { volume, datafile, shard, backend },
         SetAsideTail = AskSetAsideTail { volume, state },
@@ -182,7 +184,7 @@ wire_oneof!(Answer in answer;
         Volume, Volumes, Records, Backends, BackendFacts, Agents, BackendShards, Placement, Status,
         Members, Settings, Tokens, Certificate, CertificateLife, RemovedVolumes, FencedClients,
         Processes, Clients, WebTicket, Tail, Retention, History, Audit, LeaseHolder, HasRetention,
-        Skipped, AccessRules, StorageLimits, Offsite, Homes, Forks,
+        Skipped, AccessRules, StorageLimits, Offsite, Homes, Forks, Locations,
     }
     units { Done }
 );

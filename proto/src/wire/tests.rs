@@ -15,7 +15,7 @@ use crate::api::{
 use crate::internal::{
     AbsentTails, BackendClaim, DiskCondition, MirrorReport, OffsiteStatus, SafeState,
     SetAsideStatus, StorageClaim, StorageKind, SurvivingState, VolumeCapacity, VolumeFork,
-    VolumeForks, VolumeSegment, VolumeStorage,
+    VolumeForks, VolumeLocations, VolumeSegment, VolumeStorage,
 };
 use crate::query::{Answer, Query};
 use crate::server::{CallError, RequestId};
@@ -613,8 +613,10 @@ arb_struct!(OffsiteStatus {
     bytes_per_s,
     is_held_up,
     is_by_choice,
-    is_counting
+    is_counting,
+    has_old_data
 });
+arb_struct!(VolumeLocations { names });
 arb_struct!(VolumeCapacity {
     total_bytes,
     free_bytes,
@@ -648,6 +650,8 @@ arb_struct!(VolumeStatus {
     capacity,
     offsite,
     slowdown,
+    locations,
+    depends_on,
     mirrors,
     to_reencode,
     name,
@@ -806,6 +810,7 @@ arb_enum!(Mutation:
     |r| Self::SetPolicy { volume: Arb::arb(r), policy: Arb::arb(r) },
     |r| Self::SetTailLog { volume: Arb::arb(r), log: Arb::arb(r) },
     |r| Self::SetOffsiteWithin { volume: Arb::arb(r), within_ms: Arb::arb(r) },
+    |r| Self::SetLocations { volume: Arb::arb(r), policy: Arb::arb(r), locations: Arb::arb(r) },
     |r| Self::SetFsync { volume: Arb::arb(r), mode: Arb::arb(r) },
     |r| Self::SetStranded { volume: Arb::arb(r), client: Arb::arb(r), data: Arb::arb(r) },
     |r| Self::SetHandover { volume: Arb::arb(r), handover: Arb::arb(r) },
@@ -904,6 +909,7 @@ arb_enum!(Query:
     |r| Self::Forks(Arb::arb(r)),
     |r| Self::StoredStripes { volume: Arb::arb(r), datafiles: Arb::arb(r) },
     |r| Self::Offsite { volume: Arb::arb(r) },
+    |r| Self::Locations { volume: Arb::arb(r) },
     |r| Self::LostRecords { volume: Arb::arb(r), first: Arb::arb(r) },
     |r| Self::OfferShard { volume: Arb::arb(r), datafile: Arb::arb(r), shard: Arb::arb(r), backend: Arb::arb(r) },
     |r| Self::SetAsideTail { volume: Arb::arb(r), state: Arb::arb(r) },
@@ -940,6 +946,7 @@ arb_enum!(Answer:
     |r| Self::Homes(crate::internal::Homes { main: Arb::arb(r), is_copy: Arb::arb(r), changed_ms: Arb::arb(r) }),
     |r| Self::AccessRules(Arb::arb(r)),
     |r| Self::Offsite(Arb::arb(r)),
+    |r| Self::Locations(Arb::arb(r)),
     |r| Self::StorageLimits(Arb::arb(r)),
     |r| Self::Skipped(Arb::arb(r)),
     |_| Self::Done,

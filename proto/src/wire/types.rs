@@ -12,7 +12,7 @@ use crate::api::{
 use crate::internal::{
     AbsentTails, BackendClaim, DiskCondition, MirrorReport, OffsiteStatus, SafeState,
     SetAsideStatus, StorageClaim, StorageKind, SurvivingState, TimeGap, VolumeCapacity,
-    VolumeSegment, VolumeStorage, WitnessedTime,
+    VolumeLocations, VolumeSegment, VolumeStorage, WitnessedTime,
 };
 use crate::raft::RaftRpc;
 use crate::status::{
@@ -521,8 +521,10 @@ wire_struct!(OffsiteStatus {
     bytes_per_s,
     is_held_up,
     is_by_choice,
-    is_counting
+    is_counting,
+    has_old_data
 });
+wire_struct!(VolumeLocations { names });
 wire_struct!(VolumeCapacity {
     total_bytes,
     free_bytes,
@@ -546,6 +548,8 @@ wire_struct!(VolumeStatus {
     capacity,
     offsite,
     slowdown,
+    locations,
+    depends_on,
     mirrors,
     name,
     policy,

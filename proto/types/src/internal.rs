@@ -11,6 +11,7 @@ pub use crate::api::tail::{AbsentTails, KEY_WAS_ROTATED, VolumeSegment};
 pub use crate::api::witness::{DiskCheck, DiskWitness, POSITION_BYTES_MAX, PositionOrder};
 pub use crate::capacity::{VolumeCapacity, expected_shares};
 pub use crate::cluster_clock::ClusterClock;
+pub use crate::locations::VolumeLocations;
 pub use crate::status::local_admin::with_local_admin;
 pub use crate::status::offsite::{OFFSITE_WITHIN_MS, OffsiteStatus};
 pub use crate::status::safe_state::{SafeState, SetAsideStatus, SurvivingState};

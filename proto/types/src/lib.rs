@@ -13,6 +13,7 @@ mod cluster_clock;
 mod error_kind;
 #[doc(hidden)]
 pub mod internal;
+mod locations;
 pub mod status;
 pub mod units;
 pub mod watch;

@@ -214,6 +214,12 @@ pub struct VolumeStatus {
     /// Why the writer delays writes, and what would help; empty if it does not.
     #[serde(default)]
     pub slowdown: String,
+    /// The locations at which the volume stays. Empty if its policy names a location, or the cluster has only one.
+    #[serde(default)]
+    pub locations: Vec<String>,
+    /// The locations without which some of its datafiles cannot be read. Empty if `locations` is empty.
+    #[serde(default)]
+    pub depends_on: Vec<String>,
 }
 
 impl VolumeStatus {

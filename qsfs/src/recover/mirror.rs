@@ -195,7 +195,7 @@ impl MirrorRecovery<'_> {
         }
         let policy = find_room(
             admin,
-            (begun_policy, sources.policy),
+            (kit.volume_id, begun_policy, sources.policy),
             missing.bytes(),
             without_room,
         )
@@ -271,7 +271,7 @@ async fn find_begun(
 /// Returns the policy with which so many bytes fit: the one with which the recovery has begun, or else a new one.
 async fn find_room(
     admin: &ClusterConnection,
-    (begun, wanted): (Option<Policy>, Option<Geometry>),
+    (volume, begun, wanted): (qsfs_zstor::id::VolumeId, Option<Policy>, Option<Geometry>),
     bytes: u64,
     without_room: WithoutRoom,
 ) -> anyhow::Result<Policy> {
@@ -283,7 +283,7 @@ async fn find_room(
             Some(policy) => policy,
             None => policy::choose_and_warn(admin, wanted, None, notice).await?,
         };
-        let Some(lack) = lack_of_room(admin, policy, bytes).await? else {
+        let Some(lack) = lack_of_room(admin, (begun.map(|_| volume), policy), bytes).await? else {
             return Ok(policy);
         };
         if without_room == WithoutRoom::Fail {
@@ -298,18 +298,33 @@ async fn find_room(
     }
 }
 
-/// Says what to do if so many bytes do not fit.
+/// Says what to do if so many bytes do not fit. `volume` is given if it exists already.
 async fn lack_of_room(
     admin: &ClusterConnection,
-    policy: Policy,
+    (volume, policy): (Option<qsfs_zstor::id::VolumeId>, Policy),
     bytes: u64,
 ) -> anyhow::Result<Option<String>> {
-    let room_bytes = DiskShares::of(&policy, &policy::sized_backends(admin).await?).free_bytes();
+    let all = policy::sized_backends(admin).await?;
+    let own = match volume {
+        Some(volume) => admin.client().locations(volume).await?.select(&all),
+        None => qsfs_admin::internal::backends_of_new_volume(admin, &policy).await?,
+    };
+    let room_bytes = DiskShares::of(&policy, &own).free_bytes();
+    let way_out = match (own.len() < all.len(), volume) {
+        (false, _) => {
+            "Add disks, or join further machines with a token from `qsfs token create --role metad`"
+        }
+        (true, None) => {
+            "It would stay at the main home. Add disks there, or give a --policy that needs all locations"
+        }
+        (true, Some(_)) => {
+            "Add disks at its locations, or allow further ones with `qsfs volume set NAME --locations`"
+        }
+    };
     let usable_bytes = room_bytes.saturating_sub(reserve_bytes(room_bytes));
     Ok((bytes > usable_bytes).then(|| {
         format!(
-            "the volume needs {}, and with the policy {} the disks have room for {}. Add disks, or join further \
-             machines with a token from `qsfs token create --role metad`",
+            "the volume needs {}, and with the policy {} the disks have room for {}. {way_out}",
             units::bytes(bytes),
             policy.geometry,
             units::bytes(usable_bytes)

@@ -27,7 +27,7 @@ pub(crate) async fn find_shard(
 ) -> Option<BackendId> {
     let stripe = Stripe::of(record).ok()?;
     let named = BTreeSet::from([record.shards.get(shard)?.backend]);
-    for other in backends.candidates(&named) {
+    for other in backends.candidates_anywhere(&named) {
         if has_shard(backends, other.backend, &stripe, shard).await {
             return Some(other.backend);
         }

@@ -154,7 +154,7 @@ impl LostShards {
         if !record.shards.iter().any(is_verifiable) {
             return Err(StoreAgainError::UnknownHashes);
         }
-        let mut candidates = backends.candidates(refused);
+        let mut candidates = backends.candidates_anywhere(refused);
         candidates.retain(|candidate| candidate.free_bytes > record.shard_bytes);
         let lost = (0u32..)
             .zip(&record.shards)
@@ -167,7 +167,12 @@ impl LostShards {
                     .iter()
                     .filter(|other| other.backend == to.backend);
                 let others = there.count() - usize::from(stays);
-                let rank = (!stays, others, Reverse(to.free_bytes));
+                let rank = (
+                    !stays,
+                    !backends.is_own(to.backend),
+                    others,
+                    Reverse(to.free_bytes),
+                );
                 (others < record.geometry.parity()).then_some((rank, (index, to.backend)))
             })
         });

@@ -65,7 +65,7 @@ pub fn can_meet_policy(context: &TransferContext) -> bool {
     let policy = context.policy();
     let geometry = policy.geometry;
     let shard_bytes = context.store.settings().datafile_bytes / geometry.data() as u64;
-    let candidates = context.backends.sized_candidates(&BTreeSet::new());
+    let candidates = context.backends.candidates_anywhere(&BTreeSet::new());
     let nothing_kept = vec![None; geometry.total()];
     place(&policy, geometry, shard_bytes, &candidates, &nothing_kept)
         .is_ok_and(|placement| placement.full_policy)

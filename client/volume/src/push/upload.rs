@@ -24,7 +24,7 @@ use qsfs_proto::api::MetadError;
 use qsfs_zdb::client::ClientError;
 use qsfs_zstor::codec::{EncodedPiece, PIECE_BYTES, ShardHashes, Stripe, StripeEncoder};
 use qsfs_zstor::id::{BackendId, Epoch, ShardHash, Stream};
-use qsfs_zstor::internal::{SpareBuffers, names_geometry, place, place_names};
+use qsfs_zstor::internal::{SpareBuffers, names_geometry, place_names};
 use qsfs_zstor::placement::Placement;
 use qsfs_zstor::policy::{Geometry, Policy};
 use qsfs_zstor::record::EncodingRecord;
@@ -459,7 +459,10 @@ impl Attempt<'_> {
         without.extend(unfit);
         let choose = |stream, without: &BTreeSet<BackendId>| {
             let candidates = route.backends.candidates_for(stream, without);
-            place(policy, geometry, shard_bytes, &candidates, kept)
+            route
+                .backends
+                .locations()
+                .place(policy, geometry, shard_bytes, &candidates, kept)
         };
         let chosen = choose(stream, &without);
         if let Some(placement) = below_policy {

@@ -331,7 +331,7 @@ async fn relocate(
             continue;
         }
         let used = record.shards.iter().map(|shard| shard.backend).collect();
-        let others = context.backends.candidates(&used);
+        let others = context.backends.candidates_anywhere(&used);
         let place = find_shard(&context.backends, &record, shard).await;
         if place.is_none()
             && let Some(other) = others.first()

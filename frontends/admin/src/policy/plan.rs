@@ -1,8 +1,10 @@
 //! Says what a policy gives on the present disks, and what the change to it costs.
 
+use super::locations::locations_line;
 use super::space::{StoredData, stored_data};
 use crate::connection::ClusterConnection;
 use qsfs_proto::api::Volume;
+use qsfs_proto::internal::VolumeLocations;
 use qsfs_proto::status::BackendState;
 use qsfs_proto::units::{bytes, counted};
 use qsfs_zstor::id::BackendId;
@@ -41,16 +43,21 @@ pub fn policy_summary(policy: &Policy, backends: &[SizedBackend]) -> String {
     )
 }
 
-/// Returns the plan for giving a volume another policy.
+/// Returns the plan for giving a volume another policy, with which it stays at `new_locations`.
 pub async fn policy_plan(
     connection: &ClusterConnection,
     volume: &Volume,
     new: &Policy,
+    new_locations: &VolumeLocations,
 ) -> anyhow::Result<String> {
-    let backends = &super::sized_backends(connection).await?;
+    let all = super::sized_backends(connection).await?;
+    let old_locations = connection.client().locations(volume.id).await?;
+    let old_backends = &old_locations.select(&all);
+    let backends = &new_locations.select(&all);
     let status = connection.client().status().await?;
     let old = &volume.policy;
-    let [before, after] = [old, new].map(|policy| DiskShares::of(policy, backends));
+    let before = DiskShares::of(old, old_backends);
+    let after = DiskShares::of(new, backends);
     let stored = status
         .volumes
         .iter()
@@ -67,9 +74,10 @@ pub async fn policy_plan(
     });
     let mut lines = vec![
         format!("change volume {}", volume.name),
-        format!("from {}", policy_summary(old, backends)),
+        format!("from {}", policy_summary(old, old_backends)),
         format!("to   {}", policy_summary(new, backends)),
     ];
+    lines.extend(locations_line(new_locations, &all));
     if new.survive_locations < old.survive_locations
         || new.survive_nodes.max(new.survive_locations) < old.survive_nodes
         || after.losable_disks()
@@ -107,13 +115,27 @@ pub async fn policy_plan(
     let locations = status
         .backends
         .iter()
-        .filter(|one| one.shards > 0)
+        .filter(|one| {
+            one.shards > 0
+                && one
+                    .location
+                    .parse()
+                    .is_ok_and(|name| old_locations.allows(&name))
+        })
         .map(|one| one.location.as_str());
     let locations =
         BTreeSet::from_iter(locations.chain(backends.iter().map(|one| one.location.as_str())));
     if locations.len() > 1 {
         let sample = stored_data(connection, volume, SAMPLE_PAGES).await?;
-        let crossing = crossing_bytes(plain_bytes, (old, new), (&after, backends), &sample);
+        let leaves_location = old_backends
+            .iter()
+            .any(|one| !new_locations.allows(&one.location));
+        let crossing = crossing_bytes(
+            plain_bytes,
+            (old, new, leaves_location),
+            (&after, backends),
+            &sample,
+        );
         lines.push(format!(
             "about {} will cross the internet for this change",
             bytes(crossing)
@@ -124,7 +146,7 @@ pub async fn policy_plan(
         lines.push(local_reads(new, &after));
     } else {
         lines.push(
-            "all disks are at one location, so neither this change nor \
+            "all disks of the volume are at one location, so neither this change nor \
                     a read there crosses the internet"
                 .to_owned(),
         );
@@ -159,8 +181,9 @@ pub async fn room_without(
     let mut text = String::new();
     for volume in connection.client().volumes().await? {
         let name = &volume.name;
-        let [before, after] =
-            [&backends, &left].map(|all| DiskShares::of(&volume.policy, all).total_bytes());
+        let locations = connection.client().locations(volume.id).await?;
+        let [before, after] = [&backends, &left]
+            .map(|all| DiskShares::of(&volume.policy, &locations.select(all)).total_bytes());
         if after >= before {
             continue;
         }
@@ -196,7 +219,7 @@ pub async fn room_without(
 )]
 fn crossing_bytes(
     plain_bytes: u64,
-    (old, new): (&Policy, &Policy),
+    (old, new, leaves_location): (&Policy, &Policy, bool),
     (after, backends): (&DiskShares, &[SizedBackend]),
     sample: &StoredData,
 ) -> u64 {
@@ -214,7 +237,7 @@ fn crossing_bytes(
             // Each agent that gets a new shard reads the whole datafile, from its own location as far as it can.
             let nodes = BTreeSet::from_iter(there.map(|one| &one.node));
             share.min(nodes.len() as f64) * (data - held).max(0.0)
-        } else if old != new {
+        } else if old != new || leaves_location {
             (share - held).max(0.0)
         } else {
             0.0

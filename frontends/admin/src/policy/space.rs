@@ -6,6 +6,7 @@ use crate::connection::ClusterConnection;
 use crate::units;
 use qsfs_proto::ErrorKind;
 use qsfs_proto::api::Volume;
+use qsfs_proto::internal::VolumeLocations;
 use qsfs_volume::space_check::reserve_bytes;
 use qsfs_zstor::id::{BackendId, DatafileId};
 use qsfs_zstor::internal::{DiskShares, SizedBackend};
@@ -43,7 +44,22 @@ pub async fn check_space(
     volume: &Volume,
     policy: Policy,
 ) -> anyhow::Result<()> {
+    let locations = match policy.survive_locations {
+        0 => connection.client().locations(volume.id).await?,
+        _ => VolumeLocations::default(),
+    };
+    check_space_at(connection, volume, policy, &locations).await
+}
+
+/// Like [`check_space`], for a volume that is to stay at these locations.
+pub async fn check_space_at(
+    connection: &ClusterConnection,
+    volume: &Volume,
+    policy: Policy,
+    locations: &VolumeLocations,
+) -> anyhow::Result<()> {
     let client = connection.client();
+    let present = client.locations(volume.id).await?;
     let mut backends = sized_backends(connection).await?;
     let volumes = client.status().await?.volumes;
     let status = volumes
@@ -55,7 +71,7 @@ pub async fn check_space(
     let retention = status.and_then(|status| status.retention.as_ref());
     let held_bytes = retention.map_or(0, |retention| retention.held_bytes);
     // Usually there is so much space that the records need not be read.
-    if plain_bytes + held_bytes + unpushed_bytes <= room(&backends, policy) / 2 {
+    if plain_bytes + held_bytes + unpushed_bytes <= room(&locations.select(&backends), policy) / 2 {
         return Ok(());
     }
     let stored = stored_data(connection, volume, usize::MAX).await?;
@@ -68,10 +84,10 @@ pub async fn check_space(
         backend.free_bytes = backend.free_bytes.min(backend.capacity_bytes);
     }
     let needed = stored.object_bytes + held_bytes + unpushed_bytes;
-    let new_room = room(&backends, policy);
+    let new_room = room(&locations.select(&backends), policy);
     let usable = new_room.saturating_sub(reserve_bytes(new_room));
     // Even a full volume may change to a policy that leaves it at least as much room as its present policy.
-    if needed <= usable || new_room >= room(&backends, volume.policy).max(needed) {
+    if needed <= usable || new_room >= room(&present.select(&backends), volume.policy).max(needed) {
         return Ok(());
     }
     let text = format!(

@@ -134,7 +134,7 @@ impl Reencoder {
         volume: &Volume,
         old: &EncodingRecord,
     ) -> Result<bool, ReencodeFailure> {
-        let candidates = self.candidates()?;
+        let candidates = self.candidates(volume)?;
         let wider = self
             .consensus
             .machine()
@@ -227,9 +227,12 @@ impl Reencoder {
         controls.is_ok_and(|controls| controls.heal_paused_ms.is_some())
     }
 
-    fn candidates(&self) -> Result<Vec<SizedBackend>, ReencodeFailure> {
-        let sites = self.consensus.machine().read(|state| state.sites())?;
-        let mut all = candidates(&self.consensus, &self.memory)?;
+    /// The backends at the locations of the volume that can take a re-encoded shard.
+    fn candidates(&self, volume: &Volume) -> Result<Vec<SizedBackend>, ReencodeFailure> {
+        let machine = self.consensus.machine();
+        let sites = machine.read(|state| state.sites())?;
+        let locations = machine.read(|state| state.locations_of(volume, &sites))?;
+        let mut all = locations.select(&candidates(&self.consensus, &self.memory)?);
         self.memory.with_term(|term| {
             all.retain(|one| {
                 sites
@@ -242,7 +245,7 @@ impl Reencoder {
 
     /// Chooses the backends of a stripe that meets the policy, in the order of its shards.
     fn place(&self, volume: &Volume, shard_bytes: u64) -> Result<Vec<BackendId>, ReencodeFailure> {
-        let candidates = self.candidates()?;
+        let candidates = self.candidates(volume)?;
         let placed = place(
             &volume.policy,
             volume.policy.geometry,

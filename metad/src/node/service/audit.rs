@@ -180,6 +180,18 @@ fn describe<K: Kv>(
         Mutation::SetPolicy { volume, policy } => {
             of_volume(Setting, volume, format!("set the policy to {policy}"))
         }
+        Mutation::SetLocations {
+            volume,
+            policy,
+            locations,
+        } => {
+            let locations = qsfs_proto::internal::VolumeLocations::of(locations);
+            of_volume(
+                Setting,
+                volume,
+                format!("set the policy to {policy} at {locations}"),
+            )
+        }
         Mutation::SetOffsiteWithin { volume, within_ms } => {
             let time = qsfs_proto::units::seconds(within_ms / 1_000);
             of_volume(

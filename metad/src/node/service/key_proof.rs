@@ -68,6 +68,7 @@ fn lease_use<'a>(
         | Mutation::RenameVolume { .. }
         | Mutation::SetPolicy { .. }
         | Mutation::SetOffsiteWithin { .. }
+        | Mutation::SetLocations { .. }
         | Mutation::SetFsync { .. }
         | Mutation::SetKitRecovery { .. }
         | Mutation::SetRetention { .. }

@@ -167,6 +167,7 @@ fn describe(mutation: &Mutation) -> (&'static str, Ids<'_>) {
         Mutation::SetVolumeGrace { .. } => ("set_volume_grace", Ids::default()),
         Mutation::RenameVolume { volume, .. } => ("rename_volume", of_volume(volume)),
         Mutation::SetPolicy { volume, .. } => ("set_policy", of_volume(volume)),
+        Mutation::SetLocations { volume, .. } => ("set_locations", of_volume(volume)),
         Mutation::SetTailLog { volume, log } => ("set_tail_log", of_writer(volume, &log.epoch)),
         Mutation::SetOffsiteWithin { volume, .. } => ("set_offsite_within", of_volume(volume)),
         Mutation::SetFsync { volume, .. } => ("set_fsync", of_volume(volume)),
@@ -327,6 +328,7 @@ impl Service {
     async fn allow_several_shards_on_a_disk(&self, mutation: &Mutation) -> Result<(), CallError> {
         let (Mutation::CreateVolume { policy, .. }
         | Mutation::RecoverVolume { policy, .. }
+        | Mutation::SetLocations { policy, .. }
         | Mutation::SetPolicy { policy, .. }) = mutation
         else {
             return Ok(());
@@ -355,8 +357,12 @@ impl Service {
             return Ok(());
         };
         let (volumes, all) = self.read(|state| Ok((state.kept_volumes()?, state.sites()?)))?;
-        all.check_can_leave(*leaving, &volumes)
-            .map_err(|needed| MetadError::from(needed).into())
+        for volume in volumes {
+            let locations = self.read(|state| state.locations_of(&volume, &all))?;
+            all.check_volume_can_spare(*leaving, &volume, &locations)
+                .map_err(MetadError::from)?;
+        }
+        Ok(())
     }
 
     /// Refuses to retire a backend that holds a needed copy or a part of a tail. The state does not check this, because

@@ -3,6 +3,7 @@
 use super::layout::any;
 use crate::placement::{SiteMap, possible_survival};
 use qsfs_proto::api::{Intent, Verdict, Volume};
+use qsfs_proto::internal::VolumeLocations;
 use qsfs_proto::units;
 use qsfs_zstor::internal::{DiskShares, SizedBackend, advised_policy};
 use qsfs_zstor::placement::RequiredSurvival;
@@ -28,32 +29,43 @@ fn bytes_per_byte(policy: Policy) -> f64 {
 }
 
 impl PolicyAdvice {
-    /// Returns the better policies, the safer one first. The stored data survives the loss of `disks` disks.
-    pub(super) fn find(old: Policy, disks: u32, sites: &SiteMap) -> Vec<Self> {
+    /// Returns the better policies, the safer one first. The stored data survives the loss of `disks` disks. Only a
+    /// policy that names a location gets the disks beyond the `locations` of the volume.
+    pub(super) fn find(
+        old: Policy,
+        disks: u32,
+        sites: &SiteMap,
+        locations: &VolumeLocations,
+    ) -> Vec<Self> {
         let backends = sites.in_service();
+        let own = locations.select(&backends);
         let has_lost = sites
             .backends()
+            .filter(|one| locations.allows(&one.location))
             .any(|one| one.intent == Intent::Serve && one.verdict == Verdict::Lost);
         let with_location = Policy {
             survive_locations: old.survive_locations.max(1),
             ..old
         };
-        let mut losses =
-            Vec::from([with_location, old].map(|policy| possible_survival(&policy, &backends)));
-        losses.dedup();
-        losses
+        let safer = Some(possible_survival(&with_location, &backends))
+            .filter(|safer| safer.locations > old.survive_locations);
+        let safer = safer.map(|survive| (survive, &backends));
+        safer
             .into_iter()
-            .filter_map(|survive| Self::surviving(survive, (old, disks), &backends, has_lost))
+            .chain([(possible_survival(&old, &own), &own)])
+            .filter_map(|(survive, backends)| {
+                Self::surviving(survive, (old, disks), (&own, backends), has_lost)
+            })
             .collect()
     }
 
     fn surviving(
         survive: RequiredSurvival,
         (old, disks): (Policy, u32),
-        backends: &[SizedBackend],
+        (own, backends): (&[SizedBackend], &[SizedBackend]),
         has_lost: bool,
     ) -> Option<Self> {
-        let before = DiskShares::of(&old, backends);
+        let before = DiskShares::of(&old, own);
         let disks_before = before.losable_disks().max(disks);
         let gains_location = survive.locations > old.survive_locations;
         // Where disks are the only loss that a policy survives, the advice gives up none of them.
@@ -147,7 +159,8 @@ mod tests {
                 one.policy.geometry, one.policy.survive_locations
             )
         };
-        PolicyAdvice::find(old, 0, &SiteMap::new(backends))
+        let own = VolumeLocations::of((locations == 0).then_some(&backends[0].location));
+        PolicyAdvice::find(old, 0, &SiteMap::new(backends), &own)
             .iter()
             .map(brief)
             .collect()
@@ -160,6 +173,12 @@ mod tests {
         assert_eq!(advised("1+1", 0, "4 4 4 4 / 1"), ["1+2 for 1", "3+1 for 0"]);
         assert!(advised("1+1", 1, "8 / 8 / 1").is_empty());
         assert!(advised("4+2", 0, "4 4 4 4 4 4").is_empty());
+    }
+
+    /// The status advised a wider policy over two homes, with which the loss of either would have cost all files.
+    #[test]
+    fn no_policy_is_advised_that_only_spreads_a_volume() {
+        assert_eq!(advised("1+1", 0, "4 4 / 4 4"), ["2+2 for 1"]);
     }
 
     /// The advice waited for the retirement of a dead disk, which waited for rebuilds that the policy did not allow.

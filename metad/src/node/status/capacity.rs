@@ -4,7 +4,7 @@ use super::advice::PolicyAdvice;
 use crate::placement::SiteMap;
 use crate::state::backends::BackendLoad;
 use qsfs_proto::api::{Backend, BackendFacts, Volume};
-use qsfs_proto::internal::{VolumeCapacity, expected_shares};
+use qsfs_proto::internal::{VolumeCapacity, VolumeLocations, expected_shares};
 use qsfs_proto::status::{Finding, FindingKind, StatusVerdict, VolumeStatus};
 use qsfs_proto::units;
 use qsfs_zstor::id::BackendId;
@@ -30,7 +30,7 @@ pub(super) struct ClusterCapacity<'a> {
     /// The bytes of all shards.
     pub(super) stored_bytes: u64,
     /// Many volumes may have the same policy, and the search for a better one tries every geometry.
-    advice: BTreeMap<(String, u32), Vec<PolicyAdvice>>,
+    advice: BTreeMap<(String, u32, VolumeLocations), Vec<PolicyAdvice>>,
 }
 
 impl<'a> ClusterCapacity<'a> {
@@ -56,16 +56,21 @@ impl<'a> ClusterCapacity<'a> {
         }
     }
 
-    fn shares(&self, policy: &Policy) -> DiskShares {
-        let backends = Vec::from_iter(self.sites.backends());
-        expected_shares(policy, &backends, |backend| {
+    fn backends_at(&self, locations: &VolumeLocations) -> Vec<&'a Backend> {
+        let all = self.sites.backends();
+        all.filter(|backend| locations.allows(&backend.location))
+            .collect()
+    }
+
+    fn shares(&self, policy: &Policy, locations: &VolumeLocations) -> DiskShares {
+        expected_shares(policy, &self.backends_at(locations), |backend| {
             self.sites.sized(backend, self.free[&backend.id])
         })
     }
 
     /// The model without the space that other files take from the backends.
-    fn beside_other_files(&self, policy: &Policy) -> DiskShares {
-        expected_shares(policy, &Vec::from_iter(self.sites.backends()), |backend| {
+    fn beside_other_files(&self, policy: &Policy, locations: &VolumeLocations) -> DiskShares {
+        expected_shares(policy, &self.backends_at(locations), |backend| {
             let sized = self.sites.sized(backend, 0);
             match self.facts.get(&backend.id).filter(|facts| facts.healthy) {
                 Some(facts) => sized.within(facts.used_bytes.saturating_add(facts.free_bytes)),
@@ -75,8 +80,12 @@ impl<'a> ClusterCapacity<'a> {
     }
 
     /// The bytes of shards that still fit at this policy. `None` if the disks cannot meet it.
-    pub(super) fn room_for_shards(&self, policy: &Policy) -> Option<u64> {
-        let shares = self.shares(policy);
+    pub(super) fn room_for_shards(
+        &self,
+        policy: &Policy,
+        locations: &VolumeLocations,
+    ) -> Option<u64> {
+        let shares = self.shares(policy, locations);
         let per_shard = shares.free_bytes() / policy.geometry.data() as u64;
         (shares.total_bytes() > 0).then(|| per_shard.saturating_mul(policy.geometry.total() as u64))
     }
@@ -85,14 +94,15 @@ impl<'a> ClusterCapacity<'a> {
     pub(super) fn describe(
         &mut self,
         volume: &Volume,
+        locations: &VolumeLocations,
         status: &mut VolumeStatus,
     ) -> Option<Finding> {
         let policy = volume.policy;
         let disks = status.loss_budget.backends;
         let advice = self
             .advice
-            .entry((policy.as_options(), disks))
-            .or_insert_with(|| PolicyAdvice::find(policy, disks, self.sites));
+            .entry((policy.as_options(), disks, locations.clone()))
+            .or_insert_with(|| PolicyAdvice::find(policy, disks, self.sites, locations));
         let data = policy.geometry.data() as u64;
         // Only the records know the compressed size, and this is at least as much.
         let stored_bytes = status
@@ -114,8 +124,8 @@ impl<'a> ClusterCapacity<'a> {
                 units::bytes(stored_bytes - advice.room_bytes)
             )
         });
-        let shares = self.shares(&policy);
-        let present = self.beside_other_files(&policy);
+        let shares = self.shares(&policy, locations);
+        let present = self.beside_other_files(&policy, locations);
         let total_bytes = Some(present.total_bytes()).filter(|bytes| *bytes > 0)?;
         let mut free_bytes = shares.free_bytes();
         if status.below_policy > 0 && status.to_reencode == 0 {
@@ -134,14 +144,10 @@ impl<'a> ClusterCapacity<'a> {
             advice: too_small.or(to_add).unwrap_or_default(),
         });
         // If the policy needs a lost disk, other findings ask for that one.
-        check_placeable(&policy, &self.sites.in_service()).ok()?;
+        let in_service = locations.select(&self.sites.in_service());
+        check_placeable(&policy, &in_service).ok()?;
         let least_bytes = least_room_bytes(total_bytes);
-        let free = Vec::from_iter(
-            self.sites
-                .in_service()
-                .iter()
-                .map(|one| self.free[&one.backend]),
-        );
+        let free = Vec::from_iter(in_service.iter().map(|one| self.free[&one.backend]));
         let accepted_bytes = capacity_per_shard(&free, policy.geometry).saturating_mul(data);
         let goes_below =
             accepted_bytes > free_bytes.saturating_add(least_bytes / 2) || status.below_policy > 0;

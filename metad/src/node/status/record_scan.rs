@@ -30,6 +30,7 @@ const REUSE_FACTOR: u32 = 20;
 pub(super) struct ScanResult {
     pub(super) health: BTreeMap<VolumeId, VolumeHealth>,
     pub(super) safe_states: SafeStates,
+    pub(super) whereabouts: super::locations::AllWhereabouts,
     pub(super) pending_shards: u64,
     pub(super) bad_shards: u64,
 }
@@ -108,6 +109,7 @@ fn scan(machine: &StateMachine) -> Result<ScanResult, KvError> {
     Ok(ScanResult {
         safe_states: machine.read(|state| safe_state::of_all(state, &mut index, 0))?,
         health: health(&index),
+        whereabouts: super::locations::of_all(&index),
         pending_shards,
         bad_shards,
     })

@@ -67,7 +67,8 @@ pub struct Assessment {
     pub to_rebuild: u8,
     /// How many of the shards to rebuild were reported as missing or corrupt.
     pub bad: u8,
-    /// The policy would not be satisfied even if all shards were readable where they are. Moves may help.
+    /// The policy would not be satisfied even if all shards were readable where they are. Moves may help. The index
+    /// also sets this for a record with shards outside of the locations of its volume.
     pub misplaced: bool,
     /// The record has the geometry of a former policy.
     pub to_reencode: bool,
@@ -77,6 +78,11 @@ impl Assessment {
     /// Whether re-silvering has something to do or to try.
     pub fn needs_work(&self) -> bool {
         self.to_rebuild > 0 || self.misplaced
+    }
+
+    /// Whether the record needs moves to meet its policy, and has shards to rebuild besides.
+    pub(super) const fn lacks_shards_and_moves(&self) -> bool {
+        self.misplaced && self.below_policy && self.to_rebuild > 0
     }
 }
 

@@ -9,6 +9,7 @@ use super::deletions::QueueCursor;
 use super::exposure::{Exposure, NamedLoss};
 use super::facts::RecordName;
 use super::limit_shortage::LimitShortage;
+use super::locations::{ConfinedVolumes, Whereabouts};
 use super::names::NameMargins;
 use super::names_reserve::NamesReserve;
 use super::room_shortage::WantedRoom;
@@ -19,6 +20,7 @@ use crate::state::kv::{Kv, KvError};
 use crate::state::record_set::{RUN, RecordSet};
 use crate::state::{ChangedKeys, State};
 use qsfs_types::api::{Absence, Backend, ClusterSettings, Volume};
+use qsfs_types::internal::VolumeLocations;
 use qsfs_types::status::LossBudget;
 use qsfs_zstor::id::{BackendId, DatafileId, Stream, VolumeId};
 use qsfs_zstor::policy::Policy;
@@ -257,6 +259,7 @@ pub struct Index {
     round: Option<Round>,
     pub(super) exposure: Exposure,
     pub(super) margins: NameMargins,
+    pub(super) confined: ConfinedVolumes,
     names_reserve: NamesReserve,
     /// The records below their policy that only retained states have.
     pub(super) held_below_policy: BTreeMap<VolumeId, RecordSet>,
@@ -286,6 +289,9 @@ impl Index {
         };
         index.exposure.failed = state.failed_backends()?;
         index.reload_volumes(state)?;
+        index
+            .confined
+            .reload(state, &index.volumes, &index.sites, true)?;
         Ok(index)
     }
 
@@ -336,6 +342,14 @@ impl Index {
             self.changed.extend(self.margins.crowded.clone());
             self.rescan(state, &changes.backends)?;
             self.retry_blocked();
+        }
+        let have_backends_changed = !changes.backends.is_empty();
+        if (changes.volumes || have_backends_changed)
+            && self
+                .confined
+                .reload(state, &self.volumes, &self.sites, have_backends_changed)?
+        {
+            self.begin_round();
         }
         self.changed.extend(changes.records.clone());
         Ok(())
@@ -522,14 +536,20 @@ impl Index {
         record: &EncodingRecord,
         policy: &Policy,
     ) -> Result<(), KvError> {
-        let one = assess(record, policy, &self.sites);
+        let mut one = assess(record, policy, &self.sites);
+        one.misplaced |= self.confined.is_outside(record);
         let name = (record.volume, record.datafile);
         if one.unreadable && state.is_loss_accepted(record, &self.sites)? {
             self.set(name, None);
             return Ok(());
         }
         self.set(name, Some(one));
-        self.margins.add(record, policy, &self.sites);
+        self.confined.add(record, &self.sites);
+        let own_sites = self
+            .confined
+            .get(name.0)
+            .map_or(&self.sites, |volume| &volume.sites);
+        self.margins.add(record, policy, own_sites);
         self.names_reserve.add(record);
         if one.needs_work() {
             if record.stream == Stream::Meta && state.is_present(record)? {
@@ -551,14 +571,20 @@ impl Index {
     }
 
     fn queue_of(&mut self, name: RecordName, one: Assessment) -> &mut RecordSet {
+        // Spare shards do not help a datafile that waits at home, and has lost a disk, if they share the next disk.
+        let spare = match one.lacks_shards_and_moves() && one.budget.backends == 0 {
+            true => one.spare.min(0),
+            false => one.spare,
+        };
         self.work
-            .entry((one.spare, !self.journals.contains(name)))
+            .entry((spare, !self.journals.contains(name)))
             .or_default()
     }
 
     fn set(&mut self, name: RecordName, new: Option<Assessment>) {
         self.exposure.remove(name);
         self.margins.remove(name);
+        self.confined.remove(name);
         self.names_reserve.remove(name);
         if let Some(held) = self.held_below_policy.get_mut(&name.0) {
             held.remove(name);
@@ -671,6 +697,24 @@ impl Index {
     /// The sums of the assessments of a volume.
     pub fn health(&self, id: VolumeId) -> VolumeHealth {
         self.health.get(&id).cloned().unwrap_or_default()
+    }
+
+    /// Where a volume stays, and where its data is. `None` if it may be anywhere, or if there is only one location.
+    #[doc(hidden)]
+    pub fn whereabouts(&self, id: VolumeId) -> Option<Whereabouts> {
+        self.confined.whereabouts(id)
+    }
+
+    /// The locations that any volume may use.
+    #[doc(hidden)]
+    pub fn locations_in_use(&self) -> VolumeLocations {
+        let all: Option<Vec<_>> = self
+            .volumes
+            .keys()
+            .map(|id| self.confined.get(*id))
+            .collect();
+        let all = all.unwrap_or_default();
+        VolumeLocations::of(all.iter().flat_map(|volume| &volume.locations().names))
     }
 
     pub(super) fn assessment(&self, name: RecordName) -> Option<Assessment> {

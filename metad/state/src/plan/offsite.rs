@@ -35,10 +35,15 @@ pub fn offsite_status<K: Kv>(
         };
         status.all_waiting_bytes += safe.newer_bytes;
         if volume == id {
-            let since_ms = index
-                .found_states
-                .get(&id)
-                .and_then(|found| found.newer_since_ms);
+            let found = index.found_states.get(&id);
+            // The push log keeps only its newest entries while the policy is met. Without a safe state, everything
+            // before them waits too.
+            status.has_old_data =
+                safe.time_ms.is_none() && !found.is_some_and(|found| found.has_reached_creation);
+            let since_ms = match status.has_old_data {
+                true => index.volume(id).map(|volume| volume.created_ms),
+                false => found.and_then(|found| found.newer_since_ms),
+            };
             status.waiting_bytes = safe.newer_bytes;
             status.age_ms = since_ms.map_or(0, |since_ms| now_ms.saturating_sub(since_ms));
             status.is_by_choice = safe.newer_bytes > 0

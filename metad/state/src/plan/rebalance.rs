@@ -185,8 +185,7 @@ impl Rebalancer {
             self.bottlenecks.assign_roles(index, &mut spaces);
             self.advance_phase(&spaces, delay_ms(index), now_ms);
             self.order_moves(state, index, &mut spaces, now_ms, &mut plan)?;
-            let fullness = || spaces.iter().map(BackendSpace::fullness);
-            self.spread = fullness().max().unwrap_or(0) - fullness().min().unwrap_or(0);
+            self.spread = spread(&spaces);
         }
         // If the step gave way to verdicts, the next plan follows as soon as these are applied.
         let wake_ms = self.next_step_ms.max(self.retry_ms);
@@ -441,6 +440,15 @@ impl ShardMove {
     }
 }
 
+/// The greatest difference in fullness between two backends that may exchange shards.
+fn spread(spaces: &[BackendSpace]) -> u64 {
+    let differences = spaces.iter().flat_map(|one| {
+        let others = spaces.iter().filter(|other| other.group == one.group);
+        others.map(|other| one.fullness().saturating_sub(other.fullness()))
+    });
+    differences.max().unwrap_or(0)
+}
+
 fn delay_ms(index: &Index) -> u64 {
     DELAY_MS.min(index.settings().scrub_interval_ms)
 }
@@ -452,6 +460,9 @@ fn measure<K: Kv>(
     facts: &Facts,
     deleting: &DeletingBytes,
 ) -> Result<Vec<BackendSpace>, KvError> {
+    let may_cross_links = index
+        .volumes()
+        .any(|volume| index.confined.may_cross_links(volume.id));
     let mut spaces = Vec::new();
     for backend in index.backends().filter(|b| b.intent == Intent::Serve) {
         let Some(reported) = facts.backends.get(&backend.id) else {
@@ -463,6 +474,10 @@ fn measure<K: Kv>(
             backend: backend.id,
             agent: backend.agent,
             role: SpaceRole::default(),
+            group: index
+                .backends()
+                .position(|other| may_cross_links || other.location == backend.location)
+                .unwrap_or(0),
             capacity_bytes: backend.capacity_bytes,
             usable_bytes: reported.used_bytes.saturating_add(reported.free_bytes),
             shard_bytes,

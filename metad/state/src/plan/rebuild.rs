@@ -11,6 +11,10 @@
 //! still has is not sent again; see `take_back`.
 //!
 //! A disk with errors gets a shard only if no other disk would protect the record as well.
+//!
+//! `locations` decides at which locations a backend is looked for.
+
+mod locations;
 
 use super::assess::{ShardHealth, shard_health};
 use super::facts::{Facts, FailedJob, RecordName};
@@ -23,6 +27,7 @@ use crate::state::State;
 use crate::state::kv::{Kv, KvError};
 use crate::state::tombstones::Tombstone;
 use qsfs_types::api::{Backend, Intent, Mutation, RebuildJob, Verdict};
+use qsfs_types::internal::VolumeLocations;
 use qsfs_zstor::id::BackendId;
 use qsfs_zstor::internal::{SizedBackend, repair};
 use qsfs_zstor::placement::{Moves, Survival, Unplaceable};
@@ -37,6 +42,9 @@ pub const ROOM_BYTES: u64 = 4 << 20;
 pub(super) const ATTEMPTS_MAX: u32 = 3;
 /// The pauses before further attempts on such a record, because one hiccup of a disk can fail all the first ones.
 const LATE_ATTEMPTS_AFTER_MS: [u64; 3] = [15_000, 300_000, 3_000_000];
+
+/// Maximum number of records that a plan examines for a rebuild at home while the limit of rebuilds is reached.
+const EXAMINED_BEYOND_LIMIT_MAX: usize = 64;
 
 /// The backends and the indexes of former copies of a record's shards.
 type FormerCopies = [(BackendId, u32)];
@@ -81,24 +89,32 @@ pub(super) fn plan<K: Kv>(
     if let Some(until_ms) = awaited_until_ms {
         plan.wake_at(until_ms);
     }
-    for (name, failed) in &facts.failed {
-        match late_attempt_ms(failed) {
-            Some(due_ms) if due_ms <= now_ms => index.retry(*name),
-            Some(due_ms) => plan.wake_at(due_ms),
-            None => {}
-        }
-    }
+    retry_records_set_aside(index, facts, now_ms, plan);
     let others = index
         .work(limits.examined_max)
         .into_iter()
         .map(|name| (name, None));
     let mut ordered = BTreeSet::new();
     let room = StopgapRoom::measure(state, index, facts)?;
+    let mut examined_beyond_limit = 0;
     for (name, rebuilt_on) in continued.into_iter().chain(others) {
-        if paused || awaited_until_ms.is_some() || running >= max {
+        if paused
+            || awaited_until_ms.is_some()
+            || examined_beyond_limit >= EXAMINED_BEYOND_LIMIT_MAX
+        {
             break;
         }
-        if facts.running.contains_key(&name) || ordered.contains(&name) {
+        // Jobs on a slow link may take an hour. A rebuild at home waits neither for a place, nor for its record's job.
+        let is_at_limit = running >= max;
+        let present_job = facts.running.get(&name);
+        let must_overtake = is_at_limit || present_job.is_some();
+        examined_beyond_limit += usize::from(is_at_limit && present_job.is_none());
+        if ordered.contains(&name)
+            || (must_overtake
+                && !index
+                    .assessment(name)
+                    .is_some_and(|one| one.lacks_shards_and_moves()))
+        {
             continue;
         }
         if let Some(failed) = facts.failed.get(&name)
@@ -119,8 +135,17 @@ pub(super) fn plan<K: Kv>(
             (name, &record),
         )? {
             NextStep::Rebuild(shard, to) => {
+                let is_at_home = locations::is_rebuild_at_home(index, &record, (shard, to));
+                if (must_overtake && !is_at_home)
+                    || (is_at_limit && load.contains_key(&to))
+                    || present_job.is_some_and(|job| locations::is_same_location(index, job.to, to))
+                {
+                    continue;
+                }
                 just_rebuilt.remove(&name);
-                if rebuilt_on.is_some_and(|on| !is_made_already(index, &record, on, to)) {
+                if !is_at_home
+                    && rebuilt_on.is_some_and(|on| !is_made_already(index, &record, on, to))
+                {
                     continue;
                 }
                 let Some(agent) = index.sites().backend(to).map(|backend| backend.agent) else {
@@ -132,6 +157,7 @@ pub(super) fn plan<K: Kv>(
                 let job = Box::new(RebuildJob { record, shard, to });
                 plan.decisions.push(Decision::Rebuild { agent, job });
             }
+            _ if must_overtake => {}
             NextStep::PointTo(shard, to) => {
                 running += 1;
                 ordered.insert(name);
@@ -150,6 +176,16 @@ pub(super) fn plan<K: Kv>(
     }
     plan.waiting_for = waiting_for(index, facts, now_ms);
     Ok(())
+}
+
+fn retry_records_set_aside(index: &mut Index, facts: &Facts, now_ms: u64, plan: &mut Plan) {
+    for (name, failed) in &facts.failed {
+        match late_attempt_ms(failed) {
+            Some(due_ms) if due_ms <= now_ms => index.retry(*name),
+            Some(due_ms) => plan.wake_at(due_ms),
+            None => {}
+        }
+    }
 }
 
 /// The change that points a shard of a record to another backend.
@@ -221,6 +257,7 @@ fn next_step<K: Kv>(
         facts,
         deleting: ordered_deletions(tombstone.as_ref()),
         avoided: BTreeSet::new(),
+        locations: VolumeLocations::default(),
     };
     let (former, absent): (Vec<_>, Vec<_>) = (tombstone.iter().flat_map(Tombstone::kept_copies))
         .partition(|(backend, shard)| targets.accepts(*backend, Some(*shard)));
@@ -245,7 +282,7 @@ fn next_step<K: Kv>(
             }));
         }
     }
-    let mut chosen = choose_job(
+    let mut chosen = locations::choose_job(
         &targets,
         &safe_moves,
         &health,
@@ -257,9 +294,7 @@ fn next_step<K: Kv>(
     {
         let all = index.backends().map(|backend| backend.id);
         targets.avoided = all.filter(|id| has_sick_disk(facts, name, *id)).collect();
-        let mut former = former.clone();
-        former.retain(|(backend, _)| !targets.avoided.contains(backend));
-        let other = choose_job(
+        let other = locations::choose_job(
             &targets,
             &safe_moves,
             &health,
@@ -301,21 +336,34 @@ fn has_sick_disk(facts: &Facts, name: RecordName, backend: BackendId) -> bool {
     })
 }
 
+/// The result of a search for the next shard of a record and its backend.
+struct JobChoice {
+    job: Result<(u32, BackendId), BlockReason>,
+    /// Whether the backends that were searched can bring the record to its policy.
+    restores_policy: bool,
+}
+
 /// Chooses the next shard of a record and its backend. One of the `former` copies is preferred to a new one. The
 /// `absent` copies are on backends that take no shards now.
-fn choose_job(
+fn choose_among(
     targets: &Targets<'_>,
     safe_moves: &SafeMoves<'_>,
     health: &[ShardHealth],
     (former, absent): (&FormerCopies, &FormerCopies),
     (load, room): (&BTreeMap<BackendId, usize>, &StopgapRoom),
-) -> Result<(u32, BackendId), BlockReason> {
+) -> JobChoice {
     let SafeMoves {
         index,
         policy,
         record,
         ..
     } = *safe_moves;
+    let former = &Vec::from_iter(
+        former
+            .iter()
+            .copied()
+            .filter(|(backend, shard)| targets.accepts(*backend, Some(*shard))),
+    );
     let in_place = |shard: u32| targets.accepts(record.shards[shard as usize].backend, Some(shard));
     let stays: Vec<_> = (0u32..)
         .zip(&record.shards)
@@ -339,7 +387,7 @@ fn choose_job(
                 .any(|(backend, other)| *other == shard && is_lost(backend))
         };
         let health = health[shard as usize];
-        !(restores_policy && room.fits_all_lost_shards)
+        !(restores_policy && room.fits_all_lost_shards(&targets.locations))
             && (health == ShardHealth::Gone || (health == ShardHealth::Live && has_replaced()))
     };
     if chosen.as_ref().is_ok_and(|(shard, _)| is_stopgap(*shard)) {
@@ -376,7 +424,10 @@ fn choose_job(
     let is_safe = |(to, shard): &(BackendId, u32)| {
         safe_moves.best(&[*shard], &[*to], health[*shard as usize].readable())
     };
-    returned.iter().find_map(is_safe).map_or(chosen, Ok)
+    JobChoice {
+        job: returned.iter().find_map(is_safe).map_or(chosen, Ok),
+        restores_policy,
+    }
 }
 
 /// Whether a record with fewer than `k` readable shards is worth an attempt.
@@ -524,6 +575,7 @@ fn capped_survival(index: &Index, policy: &Policy, record: &EncodingRecord) -> C
 }
 
 /// The backends that may get shards of one record.
+#[derive(Clone)]
 struct Targets<'a> {
     index: &'a Index,
     facts: &'a Facts,
@@ -531,6 +583,8 @@ struct Targets<'a> {
     deleting: BTreeSet<(BackendId, u32)>,
     /// Backends that keep their intact shards, but get no others.
     avoided: BTreeSet<BackendId>,
+    /// Backends at other locations keep their intact shards too, and get no others.
+    locations: VolumeLocations,
 }
 
 impl Targets<'_> {
@@ -546,6 +600,7 @@ impl Targets<'_> {
             && self.index.sites().backend(backend).is_some_and(|b| {
                 b.verdict == Verdict::Up
                     && b.intent == Intent::Serve
+                    && self.locations.allows(&b.location)
                     && self.facts.connected(b.agent)
             })
     }
@@ -574,7 +629,12 @@ impl Targets<'_> {
         let keeps = |backend: BackendId| stays.contains(&Some(backend));
         self.index
             .backends()
-            .filter(|b| keeps(b.id) || (b.intent == Intent::Serve && b.verdict != Verdict::Lost))
+            .filter(|b| {
+                keeps(b.id)
+                    || (b.intent == Intent::Serve
+                        && b.verdict != Verdict::Lost
+                        && self.locations.allows(&b.location))
+            })
             .map(|backend| {
                 let reported = self.facts.backends.get(&backend.id);
                 let free_bytes = if self.accepts(backend.id, None) {
@@ -615,6 +675,7 @@ pub(super) fn is_target<K: Kv>(
         facts,
         deleting: ordered_deletions(state.tombstone_of(&job.record)?.as_ref()),
         avoided: BTreeSet::new(),
+        locations: VolumeLocations::default(),
     };
     Ok(targets.accepts(job.to, Some(job.shard)))
 }

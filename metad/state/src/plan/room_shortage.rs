@@ -190,8 +190,10 @@ impl<'a> RoomOnBackends<'a> {
     }
 
     /// The backends that may get shards of a volume. Like its writer, this counts those that are down for a while.
-    fn usable(&self, _volume: &Volume) -> impl Iterator<Item = &BackendRoom<'a>> {
-        self.backends.iter()
+    fn usable(&self, volume: &Volume) -> impl Iterator<Item = &BackendRoom<'a>> {
+        let own = self.index.confined.get(volume.id);
+        let all = self.backends.iter();
+        all.filter(move |one| own.is_none_or(|own| own.has(one.backend.id)))
     }
 
     /// Returns what gives way next. Writers come before repairs.

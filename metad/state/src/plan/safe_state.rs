@@ -27,6 +27,8 @@ pub(super) struct FoundStates {
     summary: SafeState,
     /// The time of the first push after the safe state, or of the oldest known push if no state is safe.
     pub(super) newer_since_ms: Option<u64>,
+    /// Whether the search has reached the time before the first push of the volume.
+    pub(super) has_reached_creation: bool,
     /// The released datafiles that belong to a state that was found.
     pub(super) needed: RecordSet,
     pub(super) valid_until_ms: u64,
@@ -184,6 +186,7 @@ fn search<K: Kv>(
             found.newer_since_ms = Some(entry.since_ms);
         }
         if entry.head.datafile == DatafileId(0) {
+            found.has_reached_creation = true;
             break;
         }
         let may_promise = main_home.is_none() || Some(position) < unconfirmed;
@@ -269,6 +272,11 @@ pub fn safe_state_updates<K: Kv>(
         commands.push(Command::SetFailedBackends(failed));
     }
     commands.extend(super::shared_disks::update(index.sites(), facts));
+    for volume in index.volumes() {
+        if state.lacks_locations(volume, index.sites())? {
+            commands.push(Command::NoteLocations(volume.id));
+        }
+    }
     let is_complete = index.is_complete();
     index
         .copies_deleted_on

@@ -11,13 +11,15 @@ use super::deleting_bytes::DeletingBytes;
 use super::facts::Facts;
 use super::free_space::SHORT_BELOW_PERCENT;
 use super::index::{Index, PAGE, PlacedShard};
+use super::locations::ConfinedVolume;
 use super::waiting::BlockReason;
 use super::{Decision, Plan};
 use crate::placement::{self, stored_shard_bytes};
 use crate::state::State;
 use crate::state::kv::{Kv, KvError};
 use qsfs_types::api::{Backend, Intent, Mutation, Verdict};
-use qsfs_zstor::id::BackendId;
+use qsfs_types::internal::VolumeLocations;
+use qsfs_zstor::id::{BackendId, LocationName};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The part of a backend that stopgaps leave free. It is above the part at which they are given back, so that the two
@@ -46,8 +48,8 @@ fn takes_shards(backend: &&Backend) -> bool {
 
 /// The space that stopgaps may take.
 pub(super) struct StopgapRoom {
-    /// Whether the backends that are up have room for the shards of all lost backends.
-    pub(super) fits_all_lost_shards: bool,
+    /// For each location, the bytes of the shards on its lost backends, and the room on those that are up.
+    lost_and_free_bytes: BTreeMap<LocationName, (u64, u64)>,
     bytes: BTreeMap<BackendId, u64>,
 }
 
@@ -57,11 +59,13 @@ impl StopgapRoom {
         index: &Index,
         facts: &Facts,
     ) -> Result<Self, KvError> {
-        let mut lost_bytes = 0;
+        let mut lost_and_free_bytes = BTreeMap::<_, (u64, u64)>::new();
         for backend in index.backends().filter(|backend| is_lost(backend)) {
-            lost_bytes += state.backend_load(backend.id)?.bytes;
+            let (lost_bytes, _) = lost_and_free_bytes
+                .entry(backend.location.clone())
+                .or_default();
+            *lost_bytes += state.backend_load(backend.id)?.bytes;
         }
-        let mut all_free_bytes = 0_u64;
         let mut bytes = BTreeMap::new();
         for backend in index.backends().filter(takes_shards) {
             let Some(reported) = facts.backends.get(&backend.id) else {
@@ -81,16 +85,32 @@ impl StopgapRoom {
                 .cursors
                 .get(&backend.id)
                 .map_or(0, |cursor| cursor.needed_bytes);
-            all_free_bytes = all_free_bytes.saturating_add(free_bytes.saturating_add(needed_bytes));
+            let (_, all_free_bytes) = lost_and_free_bytes
+                .entry(backend.location.clone())
+                .or_default();
+            *all_free_bytes =
+                all_free_bytes.saturating_add(free_bytes.saturating_add(needed_bytes));
             bytes.insert(
                 backend.id,
                 free_bytes.saturating_sub(backend.capacity_bytes / 100 * percent),
             );
         }
         Ok(Self {
-            fits_all_lost_shards: lost_bytes <= all_free_bytes,
+            lost_and_free_bytes,
             bytes,
         })
+    }
+
+    /// Whether the backends that are up at these locations have room for the shards of all lost backends there.
+    pub(super) fn fits_all_lost_shards(&self, locations: &VolumeLocations) -> bool {
+        let there = self
+            .lost_and_free_bytes
+            .iter()
+            .filter(|(location, _)| locations.allows(location));
+        let (lost_bytes, free_bytes) = there.fold((0_u64, 0_u64), |sums, (_, one)| {
+            (sums.0.saturating_add(one.0), sums.1.saturating_add(one.1))
+        });
+        lost_bytes <= free_bytes
     }
 
     pub(super) fn on(&self, backend: BackendId) -> u64 {
@@ -132,7 +152,8 @@ impl StopgapReturns {
         {
             return Ok(());
         }
-        let fits_all = StopgapRoom::measure(state, index, facts)?.fits_all_lost_shards;
+        let room = StopgapRoom::measure(state, index, facts)?;
+        let anywhere = VolumeLocations::default();
         // A record changes only once per plan, because each swap raises its version.
         let mut changed = BTreeSet::new();
         let busy = plan.changed_records();
@@ -153,8 +174,15 @@ impl StopgapReturns {
                 }
                 let name = (shard.0, shard.1);
                 let least_spare = if search.is_second_pass { 1 } else { 2 };
+                let own = index
+                    .confined
+                    .get(shard.0)
+                    .filter(|volume| volume.has(backend.id));
+                let fits_all =
+                    room.fits_all_lost_shards(own.map_or(&anywhere, ConfinedVolume::locations));
                 let may_spare = index.assessment(name).is_some_and(|record| {
-                    record.spare >= least_spare && (record.misplaced || !fits_all)
+                    record.spare >= least_spare
+                        && ((record.misplaced && record.below_policy) || !fits_all)
                 });
                 if may_spare
                     && !changed.contains(&name)

@@ -116,6 +116,11 @@ pub fn judge(
     let healthy = really_heard && fact.is_some_and(|fact| fact.healthy);
     let age_ms = now_ms.saturating_sub(heard_ms);
 
+    // A disk that was replaced in the seconds before it counted as down is not expected back.
+    let is_dead = fact.is_some_and(|fact| !fact.healthy && !fact.is_starting);
+    if is_dead && backend.intent == Intent::Drain && backend.verdict == Verdict::Down {
+        return (Verdict::Lost, None);
+    }
     if failed || age_ms >= settings.down_after_ms {
         return down(backend, settings, now_ms);
     }

@@ -255,6 +255,12 @@ impl<K: Kv> State<K> {
             ),
         ];
         all.extend(options.map(|(name, value)| VolumeChoice::Option(format!("--{name} {value}"))));
+        if let Some(locations) = self.chosen_locations(id)? {
+            all.push(VolumeChoice::Option(format!(
+                "--locations {} --apply",
+                locations.as_option()
+            )));
+        }
         let rules = super::access_rules::prefix(id).done();
         for (key, value) in self.range(&rules, &prefix_end(&rules), usize::MAX)? {
             all.push(VolumeChoice::AccessRule {

@@ -56,7 +56,7 @@ impl<K: Kv> State<K> {
     /// Returns the feature level that the stored rows prove to be in use, which every member needs in order to follow
     /// the log. It is derived from the repair controls and from tables that fill without any action of an admin.
     pub fn level_in_use(&self) -> Result<u32, KvError> {
-        if self.has_term_ids()? {
+        if self.has_term_ids()? || self.has_noted_locations()? {
             return Ok(16);
         }
         if self.has_push_logs()? || self.has_forks()? {

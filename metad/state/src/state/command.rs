@@ -35,6 +35,7 @@ pub use crate::compat::command::*;
 /// A sole voter can undo a jump of its clock, and the leader decides when audit events expire.
 /// The losing side of a takeover hands its choices over.
 /// Level 16: terms have ids, and the stores on each backend are counted.
+/// A volume whose policy names no location stays at its own locations.
 pub const FEATURE_LEVEL: u32 = 16;
 
 /// A command with its time and its request, as proposed to the log.
@@ -158,6 +159,9 @@ pub enum Command {
         /// No entry of an earlier term has a higher index.
         index: u64,
     },
+    /// Stores where a volume whose policy names no location is now, so that it stays there.
+    #[doc(hidden)]
+    NoteLocations(VolumeId),
 }
 
 impl Command {
@@ -169,6 +173,7 @@ impl Command {
                 | Mutation::AbandonStripes { records, .. },
             ) if records.iter().any(crate::placement::is_on_last_backend) => 7,
             Self::Mutation(Mutation::ControlRepairs(RepairChange::SetAbsence { .. })) => 9,
+            Self::NoteLocations(_) | Self::Mutation(Mutation::SetLocations { .. }) => 16,
             Self::SetTimeBack(_) => 10,
             Self::BeginTerm { .. } => 16,
             Self::Mutation(Mutation::AcceptLoss { .. } | Mutation::ReportUnrecorded { .. }) => 15,

@@ -153,7 +153,9 @@ pub(super) fn set_policy<K: Kv>(
 ) -> Result<Applied, ApplyCommandError> {
     let volume = state.existing_volume(id)?;
     check_policy(state, &policy)?;
-    state.put_volume(&Volume { policy, ..volume });
+    let volume = Volume { policy, ..volume };
+    super::locations::follow_policy(state, &volume)?;
+    state.put_volume(&volume);
     Ok(Applied::Done)
 }
 
@@ -243,6 +245,7 @@ pub(super) fn reap<K: Kv>(
         state.delete(super::stranded::key(id));
         state.delete(super::mirrors::key(id));
         state.delete(super::offsite::key(id));
+        state.delete(super::locations::key(id));
         state.delete(super::unrecorded::key(id));
         state.delete(super::recovering::key(id));
         state.delete(super::lease_holders::key(id));

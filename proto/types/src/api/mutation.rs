@@ -501,6 +501,16 @@ pub enum Mutation {
         /// The allowed time.
         within_ms: u64,
     },
+    /// Admin: give a volume a policy that names no location, and choose the locations at which it stays.
+    #[doc(hidden)]
+    SetLocations {
+        /// The volume that changes.
+        volume: VolumeId,
+        /// Its policy from now on, which the disks at these locations must be able to meet.
+        policy: Policy,
+        /// At least one location.
+        locations: Vec<LocationName>,
+    },
 }
 
 /// Result of a [`Mutation`] that was applied.

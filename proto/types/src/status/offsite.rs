@@ -27,6 +27,9 @@ pub struct OffsiteStatus {
     pub is_by_choice: bool,
     /// Whether no leader has counted the records yet, so that only `within_ms` is known.
     pub is_counting: bool,
+    /// Whether the waiting data is older than the log of pushes. `age_ms` is then the age of the volume.
+    #[serde(default)]
+    pub has_old_data: bool,
 }
 
 impl OffsiteStatus {
@@ -57,8 +60,9 @@ impl fmt::Display for OffsiteStatus {
         }
         write!(
             f,
-            "{}, the oldest for {age} (allowed: {within})",
-            units::bytes(self.waiting_bytes)
+            "{}, the oldest for {}{age} (allowed: {within})",
+            units::bytes(self.waiting_bytes),
+            if self.has_old_data { "up to " } else { "" }
         )?;
         match self.eta_s() {
             _ if self.is_held_up => write!(f, "; `qsfs heal status` says what holds it up"),

@@ -197,6 +197,8 @@ impl Target {
             // `lock_everybody_out` fences the names that exist.
             Mutation::FenceClients { .. } => Harmless, Mutation::FenceClients { names: vec!["metad".into()] };
             Mutation::SetPolicy { .. } => Refused, Mutation::SetPolicy { volume, policy: weakest };
+            Mutation::SetLocations { .. } => Refused,
+                Mutation::SetLocations { volume, policy: weakest, locations: vec!["loc1".parse().unwrap()] };
             Mutation::SetKitRecovery { .. } => Refused, Mutation::SetKitRecovery { volume, allowed: false };
             Mutation::SetCertificateLife { .. } => Refused, Mutation::SetCertificateLife { life_ms: 5_000 };
             Mutation::ControlRepairs(_) => Refused, Mutation::ControlRepairs(RepairChange::PauseHeal(true));
@@ -246,6 +248,7 @@ impl Target {
             Query::Forks(_) => Hits, Query::Forks(volume);
             Query::StoredStripes { .. } => Hits, Query::StoredStripes { volume, datafiles: vec![datafile] };
             Query::Offsite { .. } => Hits, Query::Offsite { volume };
+            Query::Locations { .. } => Hits, Query::Locations { volume };
             Query::LostRecords { .. } => Hits, Query::LostRecords { volume, first: after };
             Query::OfferShard { .. } => Harmless,
                 Query::OfferShard { volume, datafile, shard: 0, backend: self.backend.id };

@@ -51,12 +51,19 @@ pub(super) struct BottleneckWatch {
     has_layout_changed: bool,
 }
 
+fn may_use(index: &Index, volume: &Volume, backend: BackendId) -> bool {
+    index
+        .confined
+        .get(volume.id)
+        .is_none_or(|volume| volume.has(backend))
+}
+
 impl BottleneckWatch {
     pub(super) fn observe(&mut self, largest: Option<Volume>, index: &Index) {
         if let Some(volume) = &largest {
-            let serving = index
-                .backends()
-                .filter(|backend| backend.intent == Intent::Serve);
+            let serving = index.backends().filter(|backend| {
+                backend.intent == Intent::Serve && may_use(index, volume, backend.id)
+            });
             let seen = (
                 volume.policy,
                 Vec::from_iter(serving.map(|one| (one.id, one.capacity_bytes))),
@@ -70,6 +77,8 @@ impl BottleneckWatch {
         let Some(volume) = &self.volume else { return };
         let policy = volume.policy;
         let sites = index.sites();
+        let mut spaces = Vec::from_iter(spaces);
+        spaces.retain(|space| may_use(index, volume, space.backend));
         let model = |used: fn(&BackendSpace) -> u64| {
             let sized = spaces.iter().filter_map(|space| {
                 Some(sites.sized(

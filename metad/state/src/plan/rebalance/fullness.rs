@@ -28,6 +28,8 @@ pub(super) struct BackendSpace {
     pub(super) backend: BackendId,
     pub(super) agent: AgentId,
     pub(super) role: SpaceRole,
+    /// Shards move only between backends of one group. Each location is a group if no volume may cross a link.
+    pub(super) group: usize,
     pub(super) capacity_bytes: u64,
     /// Reported used and free bytes together: less than the capacity if the disk is smaller, or holds other files.
     pub(super) usable_bytes: u64,
@@ -60,6 +62,9 @@ impl BackendSpace {
     /// Whether this backend may give a shard of `bytes` to `target`. It must be fuller than `target` by more than
     /// `gap`, and `target` must have room and must not become the fuller backend.
     pub(super) fn may_give(&self, target: &Self, bytes: u64, gap: u64) -> bool {
+        if self.group != target.group {
+            return false;
+        }
         match (self.role, target.role) {
             (SpaceRole::Gives, SpaceRole::Takes(_)) => return target.has_room_for(bytes),
             // Such a move would block space.
@@ -110,7 +115,7 @@ impl BackendSpace {
 }
 
 /// Whether the record survives as many lost locations, nodes and backends after the move as before. Then it also
-/// still meets its policy. A journal must keep its margin too.
+/// still meets its policy. A journal must keep its margin too, and no shard leaves the locations of its volume.
 ///
 /// With `limits`, the record may come down to what its volume survives anyway, which the weakest record decides.
 pub(super) fn keeps_tolerance(
@@ -126,6 +131,9 @@ pub(super) fn keeps_tolerance(
         Some(limits.policy) == policy && limits.policy.geometry == record.geometry
     });
     let from = record.shards[shard as usize].backend;
+    if !index.confined.may_move(record.volume, from, to) {
+        return false;
+    }
     let shards_on = |id| {
         record
             .shards

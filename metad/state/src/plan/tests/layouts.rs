@@ -3,6 +3,8 @@
 //! The *limit* of a layout is the capacity of all disks except the largest home, or with one home, except the largest
 //! disk. `QSFS_LAYOUTS` sets the number of random layouts.
 
+mod locations;
+
 use super::World;
 use crate::plan::rebalance::Rebalancer;
 use crate::plan::safe_state::safe_state_updates;
@@ -19,7 +21,7 @@ use qsfs_zstor::policy::Policy;
 use qsfs_zstor::record::EncodingRecord;
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Stands for a terabyte, so that a few hundred datafiles fill a layout.
 const UNIT: u64 = 4 << 30;
@@ -81,6 +83,8 @@ struct FilledLayout {
     datafiles: Vec<u64>,
     /// The names that agents report for disks.
     disk_names: BTreeMap<u64, &'static str>,
+    /// The backends that their agent reports as failed.
+    dead: BTreeSet<u64>,
     moves: usize,
 }
 
@@ -117,6 +121,7 @@ impl FilledLayout {
             datafile_bytes,
             datafiles: Vec::new(),
             disk_names: BTreeMap::new(),
+            dead: BTreeSet::new(),
             moves: 0,
         }
     }
@@ -210,7 +215,7 @@ impl FilledLayout {
             let free_bytes = self.sized(backend.id).free_bytes;
             let report = BackendFacts {
                 backend: backend.id,
-                healthy: true,
+                healthy: !self.dead.contains(&backend.id.0),
                 used_bytes: backend.capacity_bytes - free_bytes,
                 free_bytes,
                 disks: Vec::from_iter(self.disk_names.get(&backend.id.0).map(ToString::to_string)),

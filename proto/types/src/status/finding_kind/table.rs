@@ -542,6 +542,14 @@ findings! {
         advice: "Keep the originals, and write little until this ends. Check that the other home runs and has room. \
             `qsfs heal status` shows the rate, and any pause or limit.",
     }
+    DataOutside {
+        name: "DATA_OUTSIDE",
+        section: Data,
+        meaning: "A volume has shards outside of the locations at which it stays. Usually a disk there has failed, and \
+            the others had no room for its shards. The volume may now need a further location.",
+        advice: "Replace the disk, or add one at the locations of the volume. The shards then return by themselves. To \
+            use the other location for good, name it in `qsfs volume set NAME --locations`.",
+    }
     SystemDiskDamaged {
         name: "SYSTEM_DISK_DAMAGED",
         section: Storage,
