@@ -144,6 +144,7 @@ impl Household {
             );
         }
         self.note_repair(&job);
+        self.check_destination(&job);
         let home = self.disks.all[&job.to].home;
         let from = self.disks.all[&job.record.shards[job.shard as usize].backend];
         let is_just_off = self.homes[from.home]
@@ -173,7 +174,18 @@ impl Household {
             .facts
             .running
             .insert((VOLUME, job.record.datafile), running);
-        assert_eq!(other, None, "a record has one job at a time");
+        if let Some(other) = other {
+            let is_elsewhere = self.disks.all[&other.to].home != home;
+            assert!(
+                is_elsewhere && fetched == 0,
+                "only a rebuild at home replaces the job of a record"
+            );
+            // The former job keeps the link busy, and ends without a swap.
+            let datafile = job.record.datafile;
+            self.leader
+                .rebuilds
+                .retain(|former| former.job.record.datafile != datafile);
+        }
         // Jobs end together at full minutes, which saves steps.
         let end_ms = end_ms.next_multiple_of(crate::MINUTE_MS);
         self.leader.rebuilds.push(RunningRebuild {
@@ -318,6 +330,7 @@ impl Household {
                 .filter(|placed| placed.full_policy)
         {
             let new = self.encode(&old, policy.geometry, &placed.backends);
+            self.check_new_stripe(&new);
             let end_ms = self.transfer(0, old.object_bytes);
             self.leader.reencoding = Some(Reencoding { old, new, end_ms });
         }

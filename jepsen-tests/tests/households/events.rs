@@ -27,6 +27,8 @@ pub(crate) enum HouseholdEvent {
     FillHome(usize),
     RemoveForeignFiles(BackendId),
     CorrectClock,
+    /// A further home joins, and the owner keeps the policy.
+    JoinWithoutPolicy,
 }
 
 impl Household {
@@ -72,6 +74,7 @@ impl Household {
             }
             HouseholdEvent::ExpectRoom(id) => self.expect_room(id),
             HouseholdEvent::FillHome(home) => self.fill_home(home),
+            HouseholdEvent::JoinWithoutPolicy => self.join_without_policy(),
             HouseholdEvent::RemoveForeignFiles(id) => {
                 self.disks.all.get_mut(&id).unwrap().foreign_bytes = 0;
                 self.leader.index.retry_blocked();
@@ -122,7 +125,9 @@ impl Household {
                 self.within(30 * DAY_MS, HouseholdEvent::RemoveForeignFiles(id));
             }
             (14, _) if self.disks.all.len() < 10 => self.after(0, HouseholdEvent::NewDisk(home)),
-            (15, _) if (0..self.homes.len()).all(|home| self.is_on(home)) => {
+            (15, _)
+                if self.follows_advice && (0..self.homes.len()).all(|home| self.is_on(home)) =>
+            {
                 if self.homes.len() < 3 && self.random.random() {
                     self.add_home();
                 }
@@ -140,6 +145,7 @@ impl Household {
                 self.within(DAY_MS, HouseholdEvent::CorrectClock);
             }
             (17, _) => self.fill_home(home),
+            (18, _) if self.policy().survive_locations == 0 => self.join_without_policy(),
             _ => self.elect(),
         }
     }
@@ -283,6 +289,7 @@ impl Household {
             }
         }
         self.live(60 * DAY_MS);
+        self.check_return();
         let health = self.leader.index.health(VOLUME);
         let stored: u64 = self.disks.all.values().map(|disk| disk.used_bytes).sum();
         let needed = self

@@ -68,6 +68,8 @@ pub(crate) struct Household {
     /// The first case of each fault.
     pub(crate) faults: BTreeMap<Fault, String>,
     pub(crate) counts: BTreeMap<Count, u64>,
+    /// Whether the owner ever changes to the advised policy.
+    pub(crate) follows_advice: bool,
     has_changed: bool,
     is_traced: bool,
 }
@@ -87,6 +89,7 @@ impl Household {
             events: BTreeSet::from([(0, HouseholdEvent::Write), (DAY_MS, HouseholdEvent::Chance)]),
             faults: BTreeMap::new(),
             counts: BTreeMap::new(),
+            follows_advice: true,
             has_changed: false,
             is_traced: std::env::var_os("QSFS_HOUSEHOLD_TRACE").is_some(),
         };

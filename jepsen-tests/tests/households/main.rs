@@ -10,6 +10,7 @@ mod agents;
 mod disks;
 mod events;
 mod household;
+mod locations;
 mod promises;
 mod room;
 mod writer;
@@ -46,6 +47,8 @@ enum Fault {
     FailedTakeover,
     /// A full disk has kept shards that no loss needs, or a write has failed for the sake of deleted files.
     StayedFull,
+    /// A shard has left the locations of its volume without need, or has not returned.
+    LeftHome,
     /// With all machines on and enough room, the cluster did not get well.
     NotHealed,
 }
@@ -62,6 +65,8 @@ enum Count {
     ShardsTakenBack,
     Deletions,
     FullHomes,
+    HomesWithoutPolicy,
+    RebuildsElsewhere,
     RefusedWrites,
     StatesLostToWrites,
     StatesLostToRepairs,
@@ -134,4 +139,29 @@ fn data_that_waits_at_home_costs_no_needed_copy_and_is_reported_with_its_age() {
         );
     }
     assert_eq!(household.offsite().waiting_bytes, 0);
+}
+
+/// Rebalancing and pushes used a home that had only just joined, so the files depended on it.
+#[test]
+fn a_home_that_joins_without_a_new_policy_gets_only_shards_that_have_no_room() {
+    let mut rebuilds_elsewhere = 0;
+    // These households begin with one home.
+    for seed in [2, 6, 10, 14] {
+        let mut household = Household::new(seed);
+        household.follows_advice = false;
+        household.live(20 * DAY_MS);
+        household.handle(HouseholdEvent::JoinWithoutPolicy);
+        household.live(200 * DAY_MS);
+        household.heal();
+        assert!(
+            household.faults.is_empty(),
+            "{seed}: {:?}",
+            household.faults
+        );
+        rebuilds_elsewhere += household
+            .counts
+            .get(&Count::RebuildsElsewhere)
+            .unwrap_or(&0);
+    }
+    assert!(rebuilds_elsewhere > 0);
 }

@@ -40,11 +40,10 @@ impl Household {
 
     /// The contents that fit into these free bytes, also below the policy.
     fn room_bytes(&self, free: &FreeBytes) -> u64 {
-        let counted = self
-            .leader
-            .index
-            .backends()
-            .filter(|backend| backend.verdict != Verdict::Lost);
+        let locations = self.locations();
+        let counted = self.leader.index.backends().filter(|backend| {
+            backend.verdict != Verdict::Lost && locations.allows(&backend.location)
+        });
         let free = Vec::from_iter(counted.map(|backend| {
             let bytes = free.get(&backend.id).copied().unwrap_or(0);
             bytes.saturating_sub(self.names_reserve_bytes(backend.id))

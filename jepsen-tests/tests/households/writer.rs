@@ -10,7 +10,7 @@ use qsfs_proto::internal::OffsiteStatus;
 use qsfs_volume::compaction::choose::{DatafileUse, Pressure, choose};
 use qsfs_volume::internal::{HomeDisks, OffsiteBudget};
 use qsfs_zstor::id::{BackendId, DatafileId, Epoch, Salt, Stream};
-use qsfs_zstor::internal::{SizedBackend, place};
+use qsfs_zstor::internal::SizedBackend;
 use qsfs_zstor::placement::{Placement, narrowed_geometry};
 use qsfs_zstor::policy::{Geometry, Policy};
 use qsfs_zstor::record::EncodingRecord;
@@ -92,14 +92,15 @@ impl Household {
 
     pub(crate) fn place(&self, policy: Policy, bytes: u64, stream: Stream) -> Option<Placement> {
         let candidates = self.candidates(stream);
-        place(
-            &policy,
-            policy.geometry,
-            bytes.div_ceil(policy.geometry.data() as u64),
-            &candidates,
-            &[],
-        )
-        .ok()
+        self.locations()
+            .place(
+                &policy,
+                policy.geometry,
+                bytes.div_ceil(policy.geometry.data() as u64),
+                &candidates,
+                &[],
+            )
+            .ok()
     }
 
     pub(crate) fn encode(
@@ -119,7 +120,10 @@ impl Household {
     }
 
     fn narrowed_policy(&self) -> Policy {
-        let geometry = narrowed_geometry(self.policy().geometry, self.working_disks().ids().len());
+        let locations = self.locations();
+        let mut disks = self.working_disks().ids();
+        disks.retain(|id| locations.allows(&self.homes[self.disks.all[id].home].location));
+        let geometry = narrowed_geometry(self.policy().geometry, disks.len());
         Policy {
             geometry,
             ..self.policy()
@@ -141,6 +145,7 @@ impl Household {
         };
         let record = self.encode(&object, geometry, &placed.backends);
         self.disks.store_all(&record);
+        self.check_new_stripe(&record);
         Some(record)
     }
 
