@@ -5,6 +5,7 @@ mod absence;
 mod absent_ssd;
 mod album;
 mod household;
+mod locations;
 mod losing_side;
 mod lost_changes;
 pub(crate) mod machine;

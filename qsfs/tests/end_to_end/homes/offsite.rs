@@ -209,3 +209,41 @@ fn the_second_home_reads_what_has_arrived_after_a_reboot_without_the_internet() 
         12
     );
 }
+
+/// The new disk stayed empty, and the repair went over the link, for which the data was waiting anyway.
+#[test]
+fn waiting_data_gets_its_redundancy_back_on_a_new_disk_at_home() {
+    let Some(household) = slow_household() else {
+        return;
+    };
+    let photos = 40;
+    household
+        .run(Ams, "volume set photos --offsite-within 3d")
+        .ok();
+    copy_in(&household, photos);
+    household.set_uplink(0.5);
+    let dir = household.machine(Ams).dir();
+    std::fs::rename(dir.join("b"), dir.join("dead")).unwrap();
+    std::fs::create_dir(dir.join("b")).unwrap();
+    wait_for("the failure", || {
+        let (status, json) = household.status()?;
+        holds(
+            !["up", "suspect"].contains(&status.backends[1].state.as_str()),
+            json,
+        )
+    });
+    household
+        .run(
+            Ams,
+            "backend replace 2 @/b/qsfs=1GiB --data @/data/agent --apply",
+        )
+        .ok();
+    wait_for("the redundancy", || {
+        let (status, json) = household.status()?;
+        holds(status.backends[1].shards == 0, json)
+    });
+    let disks = household.freeze();
+    disks.lose(Ams, "a");
+    let (found, printed) = household.extract(&disks, Par, &ALBUM, "");
+    assert_eq!(found.complete.len() as u64, photos, "{printed}");
+}

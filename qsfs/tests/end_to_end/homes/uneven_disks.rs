@@ -9,10 +9,11 @@ use qsfs_jepsen_tests::wait_for;
 use qsfs_proto::status::{FindingKind, Status};
 use std::ops::RangeInclusive;
 
-const INIT: &str = "init --location ams --volume photos --kit ~/photos.kit --mount @-mount";
+pub(super) const INIT: &str =
+    "init --location ams --volume photos --kit ~/photos.kit --mount @-mount";
 
 /// Makes directories for disks of these sizes in MiB, and returns their options.
-fn disks(machine: &Machine, sizes: &[u64]) -> String {
+pub(super) fn disks(machine: &Machine, sizes: &[u64]) -> String {
     let option = |(number, size)| {
         std::fs::create_dir(machine.dir().join(format!("{number}"))).unwrap();
         format!(" --disk @/{number}={size}MiB")
@@ -21,7 +22,7 @@ fn disks(machine: &Machine, sizes: &[u64]) -> String {
 }
 
 #[track_caller]
-fn wait_for_df(machine: &Machine, mib: RangeInclusive<u64>) -> u64 {
+pub(super) fn wait_for_df(machine: &Machine, mib: RangeInclusive<u64>) -> u64 {
     wait_for("df", || {
         let space = nix::sys::statvfs::statvfs(&machine.mount()).unwrap();
         let free = (space.blocks_available() * space.fragment_size()) >> 20;
@@ -30,7 +31,7 @@ fn wait_for_df(machine: &Machine, mib: RangeInclusive<u64>) -> u64 {
 }
 
 /// Writes a file into the volume, and a copy beside the machine's disks.
-fn write(machine: &Machine, name: &str, mib: u64) {
+pub(super) fn write(machine: &Machine, name: &str, mib: u64) {
     let mount = machine.mount();
     shell(
         &machine.dir(),
@@ -41,7 +42,7 @@ fn write(machine: &Machine, name: &str, mib: u64) {
     );
 }
 
-fn finding(status: &Status, kind: FindingKind) -> Option<&str> {
+pub(super) fn finding(status: &Status, kind: FindingKind) -> Option<&str> {
     Some(&status.findings.iter().find(|one| one.is(kind))?.text)
 }
 
