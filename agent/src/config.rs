@@ -6,6 +6,7 @@
 
 use crate::AgentError;
 use crate::maintenance::MaintenanceTime;
+use crate::metad::claims;
 use nix::fcntl::{Flock, FlockArg};
 use qsfs_disk::atomic_file::{self, FileMode};
 use qsfs_disk::internal::OwnerGuard;
@@ -98,7 +99,9 @@ impl AgentDir {
     /// Reads the configuration of a directory that need not be locked. Another process may change it meanwhile.
     pub(crate) fn read(dir: &Path) -> Result<Option<AgentConfig>, AgentError> {
         let path = dir.join(CONFIG_FILE);
-        let is_usable = |text: &str| toml::from_str::<AgentConfig>(text).is_ok();
+        let is_usable = |text: &str| {
+            toml::from_str(text).is_ok_and(|config| !claims::is_misspelled_in(dir, &config))
+        };
         let text = match spare::read_to_string(&path, is_usable) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             other => other.map_err(AgentError::io("read", &path))?,
@@ -369,6 +372,28 @@ mod tests {
             .permissions()
             .mode();
         assert_eq!(mode & 0o777, 0o600);
+    }
+
+    /// A copy of the directory has new times of modification, so only the content can show its damage.
+    #[test]
+    fn a_flipped_bit_in_a_namespace_is_repaired_and_one_in_a_path_is_an_edit() {
+        let dir = tempfile::tempdir().unwrap();
+        let data = AgentDir::create(dir.path()).unwrap();
+        data.save(&config()).unwrap();
+        fs::write(
+            dir.path().join("claims.toml"),
+            "[b-1]\nkey = 'k'\ngeneration = 1",
+        )
+        .unwrap();
+        let path = dir.path().join(CONFIG_FILE);
+        let text = fs::read_to_string(&path).unwrap();
+        fs::write(&path, text.replace("b-1", "b-5")).unwrap();
+        assert_eq!(data.load().unwrap(), Some(config()));
+        fs::write(&path, text.replace("/disks/a", "/disks/c")).unwrap();
+        assert_eq!(
+            data.load().unwrap().unwrap().backend[0].dir,
+            Path::new("/disks/c")
+        );
     }
 
     #[test]

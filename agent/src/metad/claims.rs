@@ -22,6 +22,27 @@ struct SavedClaim {
     generation: u64,
 }
 
+fn load(data: &Path) -> BTreeMap<String, SavedClaim> {
+    let text = std::fs::read_to_string(data.join(CLAIMS_FILE));
+    toml::from_str(&text.unwrap_or_default()).unwrap_or_default()
+}
+
+/// Whether a configuration has a claimed namespace with one wrong character. The names are random, so that is damage.
+pub(crate) fn is_misspelled_in(data: &Path, config: &AgentConfig) -> bool {
+    let claims = load(data);
+    let mut names = config.backend.iter().map(|backend| &backend.namespace);
+    names.any(|name| {
+        let is_near = |claimed: &String| {
+            let differing = name
+                .bytes()
+                .zip(claimed.bytes())
+                .filter(|(one, other)| one != other);
+            name.len() == claimed.len() && differing.count() == 1
+        };
+        !claims.contains_key(name) && claims.keys().any(is_near)
+    })
+}
+
 /// The agent that makes claims.
 #[derive(Clone, Copy)]
 pub(crate) struct Claimant<'a> {
@@ -85,8 +106,7 @@ impl Claimant<'_> {
 
     /// A lost or damaged file is written again after the next claim, which metad accepts from the same certificate.
     fn load(self) -> BTreeMap<String, SavedClaim> {
-        let text = std::fs::read_to_string(self.data.join(CLAIMS_FILE));
-        toml::from_str(&text.unwrap_or_default()).unwrap_or_default()
+        load(self.data)
     }
 
     fn save(self, namespace: &str, claim: &SavedClaim) {

@@ -296,7 +296,13 @@ impl DataDir {
 
     fn read_node_in(dir: &Path) -> Result<Option<NodeFile>, NodeError> {
         let path = dir.join(NODE_FILE);
-        let is_usable = |text: &str| toml::from_str::<NodeFile>(text).is_ok();
+        let is_usable = |text: &str| {
+            let is_foreign = |node: NodeFile| {
+                Identity::load(&Self::identity_of(dir))
+                    .is_ok_and(|own| own.cluster() != node.cluster)
+            };
+            toml::from_str(text).is_ok_and(|node| !is_foreign(node))
+        };
         let text = match spare::read_to_string(&path, is_usable) {
             // Report a missing node only if the file certainly does not exist: a user without read permission must not
             // be told to create another node.

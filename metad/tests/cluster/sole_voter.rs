@@ -72,6 +72,15 @@ async fn a_sole_voter_returns_after_the_damage_of_any_one_file() {
     let mut cluster = killed_node().await;
     let data = cluster.nodes[0].data.clone();
     flip(&segment(&cluster.nodes[0]), |used| used / 2);
+    // Another digit in the id of the cluster leaves the file valid.
+    let text = fs::read_to_string(data.join("node.toml")).unwrap();
+    let digit = text.find(&cluster.context.cluster().to_string()).unwrap();
+    let mut bytes = text.into_bytes();
+    *bytes[digit..]
+        .iter_mut()
+        .find(|byte| byte.is_ascii_digit())
+        .unwrap() ^= 1;
+    fs::write(data.join("node.toml"), bytes).unwrap();
     cluster = comes_back(cluster, TOKENS).await;
     let files = [
         "log/0000000000000001.log",

@@ -1,6 +1,6 @@
 //! The system disk of an only home damages one file after the other.
 
-use super::machine::{INIT, Machine, Site};
+use super::machine::{INIT, Machine, Site, join};
 use qsfs_jepsen_tests::tree::files_below;
 use qsfs_jepsen_tests::wait::holds;
 use qsfs_jepsen_tests::{wait_for, wait_for_success};
@@ -208,4 +208,31 @@ fn a_damaged_namespace_is_rebuilt() {
         home.power_on();
         has_all_names(&home);
     }
+}
+
+/// The main home asked the second home, which has no vote, to admit it again, and both waited for a takeover.
+#[test]
+fn the_sole_voter_of_two_homes_returns_and_the_second_home_follows() {
+    let Some(site) = Site::new() else { return };
+    let mut main = site.machine("ams");
+    let mut second = site.machine("par");
+    let token = main.set_up_server(INIT);
+    second.set_up_server(&join(&token, "par"));
+    let mut names = Vec::new();
+    for (number, end) in ["0001.log", "log/vote", "log/reached"]
+        .into_iter()
+        .enumerate()
+    {
+        eprintln!("-- {end}");
+        names.push(format!("file-{number}"));
+        write_and_power_off(&mut main, &names[number]);
+        damage(&find(&main, end).pop().unwrap(), true);
+        comes_back(&mut main, &names);
+        second.wait_to_read(&names[number], &content(&names[number]));
+    }
+    let findings = wait_for("the second home to catch up", || {
+        let status = main.run("status").stdout;
+        holds(!status.contains("METAD_"), &status).map(|()| status)
+    });
+    assert!(findings.contains("SYSTEM_DISK_DAMAGED"), "{findings}");
 }
