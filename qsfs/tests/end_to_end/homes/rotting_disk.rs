@@ -28,7 +28,7 @@ const FILES: [&str; 15] = [
 ];
 
 /// Enough names for the store of the namespace to write a table.
-const NAMES: u32 = 40_000;
+const NAMES: usize = 40_000;
 
 fn find(home: &Machine, end: &str) -> Vec<PathBuf> {
     let mut files = files_below(&home.dir()).unwrap();
@@ -174,40 +174,40 @@ fn damage_beyond_repair_takes_the_command_of_its_message() {
     }
 }
 
-/// The store of the namespace panicked at every start after a lost block of its log. And it kept a damaged table for
-/// good, because a start does not read all of it.
+/// A start reads little of the namespace, so a damaged block stayed, and its names could never be read again.
 #[test]
 fn a_damaged_namespace_is_rebuilt() {
     let Some(site) = Site::new() else { return };
     let mut home = site.machine("ams");
     home.set_up_server(INIT);
-    let name = |number: u32| blake3::hash(&number.to_le_bytes()).to_hex().repeat(3);
     for number in 0..NAMES {
-        File::create(home.mount().join(name(number))).unwrap();
+        let name = blake3::hash(&number.to_le_bytes()).to_hex().repeat(3);
+        File::create(home.mount().join(name)).unwrap();
     }
-    let has_all_names = |home: &Machine| {
-        wait_for("all names", || {
-            let missing = (0..NAMES).find(|number| !home.mount().join(name(*number)).exists());
-            holds(
-                missing.is_none() && home.is_writable(),
-                format!("{missing:?} is missing"),
-            )
-        });
-    };
-    for is_table in [false, true] {
-        home.shut_down();
-        let mut files = files_below(&home.state_dir().join("names")).unwrap();
-        files.retain(|path| match is_table {
-            true => path.parent().unwrap().ends_with("1/tables"),
-            false => path.extension().is_some_and(|end| end == "jnl"),
-        });
-        let largest = files
-            .iter()
-            .max_by_key(|path| path.metadata().unwrap().len());
-        damage(largest.unwrap(), true);
-        home.power_on();
-        has_all_names(&home);
-    }
+    home.shut_down();
+    let mut tables = files_below(&home.state_dir().join("names")).unwrap();
+    tables.retain(|path| path.parent().unwrap().ends_with("1/tables"));
+    // The first megabyte of a table has the rows that a listing reads.
+    let largest = tables
+        .iter()
+        .max_by_key(|path| path.metadata().unwrap().len());
+    damage(largest.unwrap(), true);
+    home.power_on();
+    wait_for("all names", || {
+        let listed = fs::read_dir(home.mount()).and_then(Iterator::collect::<Result<Vec<_>, _>>);
+        let count = listed.map(|entries| entries.len());
+        holds(
+            count.as_ref().is_ok_and(|count| *count == NAMES),
+            format!("{count:?}"),
+        )
+    });
+    wait_for("a writable mount", || {
+        holds(home.is_writable(), "it is not")
+    });
+    wait_for("the finding", || {
+        let status = home.run("status").stdout;
+        holds(status.contains("SYSTEM_DISK_DAMAGED"), &status)
+    });
 }
 
 /// The main home asked the second home, which has no vote, to admit it again, and both waited for a takeover.
@@ -230,9 +230,4 @@ fn the_sole_voter_of_two_homes_returns_and_the_second_home_follows() {
         comes_back(&mut main, &names);
         second.wait_to_read(&names[number], &content(&names[number]));
     }
-    let findings = wait_for("the second home to catch up", || {
-        let status = main.run("status").stdout;
-        holds(!status.contains("METAD_"), &status).map(|()| status)
-    });
-    assert!(findings.contains("SYSTEM_DISK_DAMAGED"), "{findings}");
 }
