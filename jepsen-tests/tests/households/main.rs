@@ -101,9 +101,9 @@ fn no_household_loses_a_copy_that_it_needs() {
 /// In these households, a shard went back and forth between two disks.
 #[test]
 fn taking_former_copies_back_comes_to_an_end() {
-    for seed in [457, 793] {
+    for (seed, days) in [(457, 60), (793, 60), (29, 305)] {
         let mut household = Household::new(seed);
-        household.live(60 * DAY_MS);
+        household.live(days * DAY_MS);
         assert!(household.faults.is_empty(), "{:?}", household.faults);
     }
 }

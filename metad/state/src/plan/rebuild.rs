@@ -412,11 +412,12 @@ fn choose_among(
             || take_back::spreads_shards(index, record, (*shard, *to))
             || safe_moves.after(*shard, *to) > Some(safe_moves.before)
     });
-    returned.extend(
-        chosen
-            .iter()
-            .flat_map(|job| take_back::instead_of(index, record, former, *job)),
-    );
+    if let Ok(job) = chosen {
+        // The move of an intact shard does not replace the rebuild of a lost one, and the next move would undo it.
+        let is_readable = |shard: u32| health[shard as usize].readable();
+        let alike = take_back::instead_of(index, record, former, job).into_iter();
+        returned.extend(alike.filter(|(_, shard)| is_readable(job.0) || !is_readable(*shard)));
+    }
     // A stopgap that was just given back must not return.
     returned.retain(|(to, shard)| {
         (health[*shard as usize].readable() && !is_stopgap(*shard)) || room.on(*to) > 0
