@@ -84,12 +84,16 @@ pub(crate) async fn prepare(
     if let Some((disk, former)) = &planned.returning {
         planned.text += &disk.warn_of_unused_data(client, former.as_ref()).await?;
     } else if needs_metad {
-        planned.text += &super::survival::warnings(
-            change,
-            &planned.config,
-            &planned.known,
-            &client.volumes().await?,
-        );
+        for volume in client.volumes().await? {
+            let locations = client.locations(volume.id).await?;
+            let warning = super::survival::warning(
+                change,
+                &planned.config,
+                &planned.known,
+                (&volume, &locations),
+            );
+            planned.text += &warning.unwrap_or_default();
+        }
     }
     if apply && needs_metad {
         for backend in &own.config.backend {

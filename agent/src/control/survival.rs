@@ -3,17 +3,18 @@
 use super::AgentChange;
 use crate::config::AgentConfig;
 use qsfs_proto::api::{Backend, Intent, Volume};
+use qsfs_proto::internal::VolumeLocations;
 use qsfs_proto::units;
 use qsfs_zstor::id::BackendId;
 use qsfs_zstor::internal::{DiskShares, SizedBackend};
 
-/// Returns a line, after a line break, for each volume whose new data would survive the loss of fewer disks.
-pub(super) fn warnings(
+/// Returns a line, after a line break, if new data of the volume would survive the loss of fewer disks.
+pub(super) fn warning(
     change: &AgentChange,
     config: &AgentConfig,
     known: &[Backend],
-    volumes: &[Volume],
-) -> String {
+    (Volume { name, policy, .. }, locations): (&Volume, &VolumeLocations),
+) -> Option<String> {
     let (replaced, capacity_bytes) = match *change {
         AgentChange::Attach {
             replaces,
@@ -24,7 +25,7 @@ pub(super) fn warnings(
             backend,
             capacity_bytes,
         } => (Some(backend), capacity_bytes),
-        _ => return String::new(),
+        _ => return None,
     };
     let serving = known.iter().filter(|one| one.intent == Intent::Serve);
     let before = Vec::from_iter(serving.map(|one| one.sized(one.id, 0)));
@@ -46,22 +47,19 @@ pub(super) fn warnings(
                 .chain([new]),
         )
     };
-    let warning = |Volume { name, policy, .. }: &Volume| {
-        let now = DiskShares::of(policy, &before).losable_disks();
-        let losable = |bytes| DiskShares::of(policy, &with_size(bytes)).losable_disks();
-        let then = Some(losable(capacity_bytes)).filter(|then| *then < now)?;
-        let smaller = (1..100)
-            .rev()
-            .map(|percent| capacity_bytes / 100 * percent)
-            .find(|bytes| losable(*bytes) >= now);
-        let way_out =
-            smaller.map(|bytes| format!(". A size of {} avoids that", units::bytes(bytes)));
-        Some(format!(
-            "\nwarning: to use all space, a disk then takes several shards, so new data of volume {name} may survive \
-             the loss of only {} instead of {now}{}",
-            units::counted(then.into(), "disk"),
-            way_out.unwrap_or_default()
-        ))
-    };
-    volumes.iter().filter_map(warning).collect()
+    let now = DiskShares::of(policy, &locations.select(&before)).losable_disks();
+    let losable =
+        |bytes| DiskShares::of(policy, &locations.select(&with_size(bytes))).losable_disks();
+    let then = Some(losable(capacity_bytes)).filter(|then| *then < now)?;
+    let smaller = (1..100)
+        .rev()
+        .map(|percent| capacity_bytes / 100 * percent)
+        .find(|bytes| losable(*bytes) >= now);
+    let way_out = smaller.map(|bytes| format!(". A size of {} avoids that", units::bytes(bytes)));
+    Some(format!(
+        "\nwarning: to use all space, a disk then takes several shards, so new data of volume {name} may survive \
+         the loss of only {} instead of {now}{}",
+        units::counted(then.into(), "disk"),
+        way_out.unwrap_or_default()
+    ))
 }

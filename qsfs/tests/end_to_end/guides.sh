@@ -117,7 +117,8 @@ page cluster 'qsfs init' : 'qsfs join' : 'qsfs volume set' : \
 # `packaging/test/manual` replaces a lost machine, and `stranded_data.rs` exports and discards stranded data.
 page recovery 'qsfs --local-admin' : 'qsfs join' : 'qsfs cache export' : 'qsfs cache discard' : \
   'qsfs mount' 'qsfs umount m/photos; qsfs mount'
-page volumes 'qsfs volume rm' 'qsfs volume rename papers documents --apply; qsfs volume rm'
+page volumes 'qsfs volume rm' 'qsfs volume rename papers documents --apply; qsfs volume rm' \
+  'locations home' 'locations loc1' ,parents ,loc2
 page access typed.txt photos.txt 'qsfs join' : 'qsfs certificate renew' : photos-new.kit photos-newer.kit kit-dd2e9516 laptop 'qsfs mount' 'qsfs umount m/photos; qsfs mount' \
   'qsfs key reencrypt' 'qsfs mount photos m/photos; qsfs key reencrypt'
 
