@@ -58,6 +58,7 @@ pub(super) const fn may_answer(query: &Query) -> bool {
             | Query::StateRecords { .. }
             | Query::ListStateRecords { .. }
             | Query::StorageLimits { .. }
+            | Query::Locations { .. }
             | Query::Homes
     )
 }
