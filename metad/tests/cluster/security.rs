@@ -364,7 +364,7 @@ async fn the_secret_of_a_token_is_on_no_disk_and_joins_one_key_once() {
             }
         }
     }
-    // The key of the certificate authority is only in its own file, in the spare copy of that file, and next to the backup.
+    // The key of the certificate authority is only in its own file with its spare copy, and next to the backup.
     let key = std::fs::read(cluster.nodes[0].data.join("ca-key.pem")).unwrap();
     let body = key.split(|byte| *byte == b'\n').nth(1).unwrap();
     for (path, bytes) in &all {

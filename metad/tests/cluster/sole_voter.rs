@@ -74,12 +74,10 @@ async fn a_sole_voter_returns_after_the_damage_of_any_one_file() {
     flip(&segment(&cluster.nodes[0]), |used| used / 2);
     // Another digit in the id of the cluster leaves the file valid.
     let text = fs::read_to_string(data.join("node.toml")).unwrap();
-    let digit = text.find(&cluster.context.cluster().to_string()).unwrap();
+    // That id is the only list of numbers in the file.
+    let digit = text.find(',').unwrap() - 1;
     let mut bytes = text.into_bytes();
-    *bytes[digit..]
-        .iter_mut()
-        .find(|byte| byte.is_ascii_digit())
-        .unwrap() ^= 1;
+    bytes[digit] ^= 1;
     fs::write(data.join("node.toml"), bytes).unwrap();
     cluster = comes_back(cluster, TOKENS).await;
     let files = [
