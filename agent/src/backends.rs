@@ -1,5 +1,6 @@
 //! The backends of this agent: their stores, their health, and the facts that heartbeats report about them.
 
+use crate::backends::position::DiskPosition;
 use crate::backends::problem::BackendProblem;
 use crate::backends::store::BackendStore;
 use crate::delete_delay::DeleteDelay;
@@ -23,6 +24,7 @@ pub(crate) mod former_labels;
 pub(crate) mod hosted;
 pub(crate) mod local_socket;
 pub(crate) mod notes;
+pub(crate) mod position;
 mod problem;
 pub(crate) mod reachability;
 pub(crate) mod remote;
@@ -88,6 +90,8 @@ pub(crate) struct OwnBackend {
     pub(crate) store: Arc<dyn BackendStore>,
     /// Checks the health of the backend for each heartbeat.
     pub(crate) probe: Arc<dyn HealthProbe>,
+    /// The position on the disk, if the agent hosts the backend.
+    pub(crate) position: Option<Arc<DiskPosition>>,
     delay: Arc<DeleteDelay>,
     /// Written by the scrubber, and read for each heartbeat.
     pub(crate) progress: Arc<Mutex<ScrubProgress>>,
@@ -108,6 +112,7 @@ impl OwnBackend {
             store: delay.wrap(id, store),
             delay: Arc::clone(delay),
             probe: probe.into(),
+            position: None,
             progress: Arc::default(),
             last_problem: Arc::default(),
         }
@@ -147,6 +152,7 @@ impl OwnBackend {
             orphaned_bytes: progress.orphaned_bytes + waiting_bytes,
             // Only metad knows how many bytes wait for deletion.
             deleting_bytes: 0,
+            names_reserve_bytes: 0,
             delete_delay_ms: self.delay.delay_ms(),
             is_starting,
             disks: device.disks,
@@ -155,6 +161,7 @@ impl OwnBackend {
             is_resting: usage.is_resting,
             absent_tails: self.probe.absent_tails(),
             disk_condition: self.probe.disk_condition(),
+            witness: self.position.as_ref().and_then(|disk| disk.witness()),
         };
         set_gauges(&facts);
         (facts, usage.filesystem)

@@ -1,4 +1,4 @@
-//! Serves what hosted backends keep besides pieces: the tails of volumes and the label of the cluster.
+//! Serves what hosted backends keep besides pieces: the tails of volumes, the label of the cluster, and positions.
 
 use crate::backends::former_labels::replace_label;
 use crate::backends::hosted::HostedBackend;
@@ -11,7 +11,7 @@ use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use qsfs_proto::client::MetadClient;
 use qsfs_proto::clock::now_ms;
-use qsfs_proto::internal::StorageKind;
+use qsfs_proto::internal::{PositionOrder, StorageKind};
 use qsfs_tail::protocol::{self, ENTRY_BYTES_MAX, READ_BYTES, ReplicaAction, ReplicaError};
 use qsfs_zdb::server::AgentHandler;
 use qsfs_zstor::id::{BackendId, VolumeId};
@@ -57,6 +57,15 @@ impl HostedHandler {
 
     pub(crate) fn backend(&self, namespace: &str) -> Option<Arc<HostedBackend>> {
         self.backends.lock().get(namespace)?.1.upgrade()
+    }
+
+    /// Passes an order to the disk of its backend, if this agent hosts that.
+    pub(crate) fn order_position(&self, order: PositionOrder) {
+        let backends = self.backends.lock();
+        let found = backends.values().find(|(id, _)| *id == order.backend);
+        if let Some(backend) = found.and_then(|(_, backend)| backend.upgrade()) {
+            backend.position.order(order);
+        }
     }
 
     pub(crate) fn backend_ids(&self) -> Vec<BackendId> {
@@ -200,6 +209,20 @@ impl AgentHandler for HostedHandler {
             .filter(|path| replace_label(path, label, delay_ms, now_ms(), clock).is_ok())
             .count()
             > 0
+    }
+
+    fn positions(&self) -> String {
+        let backends: Vec<_> = self.backends.lock().values().cloned().collect();
+        let lines = backends.into_iter().filter_map(|(id, backend)| {
+            let backend = backend.upgrade()?;
+            let Some(witness) = backend.position.witness() else {
+                // Without a leader there are no heartbeats, which would find a disk that was mounted late.
+                spawn_blocking(move || drop(backend.check()));
+                return None;
+            };
+            Some(format!("{id} {}\n", witness.position))
+        });
+        lines.collect()
     }
 
     fn tail_answer_bytes_max(&self, request: &[u8]) -> usize {

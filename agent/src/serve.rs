@@ -307,7 +307,10 @@ fn open_backends(
         stores.handler.add(&backend.namespace, id, &hosted);
         let probe = SpinUpProbe::new(HostedProbe(Arc::clone(&hosted)));
         let probe = DeviceProbe::new(probe, &backend.dir);
-        backends.push(OwnBackend::new(id, hosted, Box::new(probe), &stores.delay));
+        let position = Some(Arc::clone(&hosted.position));
+        let mut own = OwnBackend::new(id, hosted, Box::new(probe), &stores.delay);
+        own.position = position;
+        backends.push(own);
     }
     drop(opening);
     // Nothing is sent: the wait ends when all threads have dropped their senders.
@@ -359,6 +362,7 @@ pub(crate) fn spawn_tasks(
     tasks.spawn(until_shutdown(following, shutdown));
     let deleting = Arc::clone(&stores.delay).run(Arc::clone(&cluster), data.to_owned());
     tasks.spawn(until_shutdown(deleting, shutdown));
+    let positioned = Arc::new(Notify::new());
     let mut scrub_orders: BTreeMap<BackendId, mpsc::Sender<()>> = BTreeMap::new();
     for backend in backends.iter() {
         // The channel holds one order, because several pending orders would start only one scrub.
@@ -382,6 +386,10 @@ pub(crate) fn spawn_tasks(
             cluster: Arc::clone(&cluster),
             store: Arc::clone(&backend.store),
         };
+        if let Some(position) = backend.position.clone() {
+            let following = position.follow_orders(presence.clone(), Arc::clone(&positioned));
+            tasks.spawn(until_shutdown(following, shutdown));
+        }
         let checking = presence.run(data.to_owned());
         tasks.spawn(until_shutdown(checking, shutdown));
     }
@@ -427,6 +435,7 @@ pub(crate) fn spawn_tasks(
         reports,
         events: event_sender,
         renewed,
+        positioned,
         shutdown: shutdown.clone(),
     };
     tasks.spawn(session.run());

@@ -18,10 +18,11 @@ pub(crate) mod authority;
 pub(crate) mod history;
 
 use crate::backup::{self, BackupFacts};
-use crate::environment::Environment;
+use crate::environment::{Environment, WallClock};
 use crate::log::storage::LogStore;
 use crate::node::datadir::{DataDir, NodeFile};
 use crate::node::membership::winner::RecoveryOrigin;
+use crate::node::witnesses::went_back::WentBack;
 use crate::node::{self, Core, NodeError};
 use crate::options::{BOOTSTRAP_TOKEN_TTL_MS, RecoverOptions, Recovery, RestoreOptions, Restored};
 use crate::raft::Raft;
@@ -36,11 +37,13 @@ use qsfs_proto::clock;
 use qsfs_proto::context::Context;
 use qsfs_proto::identity::Identity;
 use qsfs_proto::internal::IN_MEMORY_LIFE;
+use qsfs_proto::status::FindingKind;
 use qsfs_proto::token::JoinToken;
 use qsfs_zstor::id::{ClientId, MetadId};
 use qsfs_zstor::random::{os_random, os_rng};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 /// Number of join tokens that are created for the other metads.
@@ -120,12 +123,42 @@ pub async fn restore(options: RestoreOptions) -> Result<Restored, NodeError> {
 pub async fn recover(options: RecoverOptions) -> Result<Recovery, NodeError> {
     let dir = DataDir::lock_node(&options.data)?;
     authority::check_finished(&dir)?;
+    recover_locked(&dir, options.apply).await
+}
+
+/// Starts the cluster again in the directory of a stopped node, with the state in a backup file instead of its own.
+/// That is a takeover: what the disks have beyond this state is kept as stranded data.
+pub async fn recover_from_file(data: &Path, backup: &Path) -> Result<(), NodeError> {
+    let dir = DataDir::lock_node(data)?;
+    authority::check_finished(&dir)?;
+    let saved = dir.recovered();
+    let part = saved.with_extension("part");
+    let copied = std::fs::copy(backup, &part).and_then(|_| std::fs::File::open(&part)?.sync_all());
+    copied.map_err(StateMachineError::io("write", &part))?;
+    backup::verify(&part)?;
+    dir.begin_recovery()?;
+    std::fs::rename(&part, &saved).map_err(StateMachineError::io("rename", &part))?;
+    backup::sync_parent(&saved)?;
+    recover_locked(&dir, true).await.map(drop)
+}
+
+/// The time of day, but not before a certain time in ms since the epoch.
+#[derive(Debug)]
+struct ClockNotBefore(u64);
+
+impl WallClock for ClockNotBefore {
+    fn now_ms(&self) -> u64 {
+        clock::now_ms().max(self.0)
+    }
+}
+
+async fn recover_locked(dir: &DataDir, apply: bool) -> Result<Recovery, NodeError> {
     let (node, _, authority) = dir.load()?;
     let saved = dir.recovered();
     let interrupted = dir.is_recovering();
-    let survivor = Survivor::open(&dir, &node, interrupted)?;
-    check_majority_lost(&dir, &node, &authority, &survivor.state.membership).await?;
-    if !options.apply {
+    let survivor = Survivor::open(dir, &node, interrupted)?;
+    check_majority_lost(dir, &node, &authority, &survivor.state.membership).await?;
+    if !apply {
         return Ok(Recovery::Plan {
             name: node.name,
             applied: survivor.state.applied,
@@ -150,8 +183,14 @@ pub async fn recover(options: RecoverOptions) -> Result<Recovery, NodeError> {
     }
     let facts = survivor.save(&saved)?;
     dir.set_aside(&node)?;
+    // The new start must be later than any that a witness has seen, or the node would stop again.
+    let seen_s = WentBack::of(dir.path(), node.id).map_or(0, |found| found.seen_start_s());
+    let environment = Environment {
+        clock: Arc::new(ClockNotBefore((seen_s + 1).saturating_mul(1_000))),
+        ..Environment::real()
+    };
     let id = only_member(StateMachine::from_survivor_on(
-        &Environment::real(),
+        &environment,
         dir.path(),
         &saved,
         member_row(&node, node.id),
@@ -159,7 +198,7 @@ pub async fn recover(options: RecoverOptions) -> Result<Recovery, NodeError> {
     let renewed = NodeFile { id, ..node.clone() };
     let identity = authority.issue(Role::Metad, &id.to_string())?;
     let tokens = start_cluster(
-        &dir,
+        dir,
         &renewed,
         &identity,
         &authority,
@@ -404,7 +443,9 @@ async fn check_majority_lost(
     let name = &node.name;
     let data = dir.path().display();
     let newest = voters.newest();
-    if newest == BTreeSet::from([node.id.0]) && !dir.is_renewing() {
+    // Voters that have gone back elect nobody, however many of them answer.
+    let went_back = WentBack::of(dir.path(), node.id).is_some();
+    if newest == BTreeSet::from([node.id.0]) && !dir.is_renewing() && !went_back {
         return Err(NodeError::Option(format!(
             "{name} is the only voter of its cluster, so there is nothing to recover: start it (`systemctl start \
              qsfs-metad`, or `qsfs metad serve --data {data}`). `qsfs certificate renew --authority {data}` writes a \
@@ -430,7 +471,7 @@ async fn check_majority_lost(
     let answering = live.answering.join(", ");
     let state = if live.have_leader {
         "and have a leader: the cluster still works"
-    } else if voters.may_have_majority(&live.answering, own) {
+    } else if !went_back && voters.may_have_majority(&live.answering, own) {
         "and are enough for a majority: the cluster is not lost"
     } else {
         return Ok(());
@@ -443,7 +484,7 @@ async fn check_majority_lost(
 
 /// The other metads that answer.
 pub(crate) struct LiveMetads {
-    have_leader: bool,
+    pub(crate) have_leader: bool,
     pub(crate) answering: Vec<String>,
 }
 
@@ -474,7 +515,7 @@ impl LiveMetads {
             .map(|address| Ok((client(vec![address.clone()])?.stale(), address)))
             .collect::<Result<_, NodeError>>()?;
         let each = each.iter().map(|(client, address)| async move {
-            let lives = client.members().await.is_ok();
+            let lives = client.members().await.is_ok() && !has_gone_back(client).await;
             lives.then(|| address.clone())
         });
         let (led, answering) = futures::join!(all.members(), futures::future::join_all(each));
@@ -483,6 +524,13 @@ impl LiveMetads {
             answering: answering.into_iter().flatten().collect(),
         })
     }
+}
+
+/// Whether this node has gone back in time. It answers, but takes part in no majority.
+async fn has_gone_back(node: &MetadClient) -> bool {
+    let findings = node.status().await.map(|status| status.findings);
+    let mut findings = findings.iter().flatten();
+    findings.any(|finding| finding.is(FindingKind::MetadWentBack))
 }
 
 /// Closes the state of a cluster that starts again, and returns the new id of its node.

@@ -339,6 +339,15 @@ impl ClusterLabel {
         )
     }
 
+    /// Whether the metadata nodes that answer have a leader.
+    #[doc(hidden)]
+    pub async fn has_leader(&self) -> Result<bool, LabelError> {
+        let members = self.state().members()?;
+        let addresses = members.into_iter().map(|member| member.address).collect();
+        let live = crate::disaster_recovery::LiveMetads::probe(&self.authority()?, addresses).await;
+        Ok(live.map_err(other)?.have_leader)
+    }
+
     /// Writes the key of the certificate authority beside a backup.
     pub(crate) fn save_key(&self, backup: &Path) -> Result<(), LabelError> {
         atomic_file::replace(

@@ -9,7 +9,7 @@
 //! ```
 //!
 //! [`peers`] connects the metads, [`elections`] decides when this one asks for votes, [`membership`] adds and removes
-//! metads.
+//! metads, and `witnesses` stops one that has gone back in time.
 
 pub mod consensus;
 mod disk_space;
@@ -25,6 +25,7 @@ pub(crate) mod simulated_home;
 pub mod simulated_node;
 mod startup;
 pub mod status;
+pub(crate) mod witnesses;
 
 pub use membership::rejoin::is_damage;
 #[doc(inline)]
@@ -65,6 +66,8 @@ use std::sync::Arc;
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
+use tokio_util::task::AbortOnDropHandle;
+use witnesses::inquiry::Inquiry;
 
 /// Runs the node of a data directory until `shutdown`.
 pub(crate) async fn run(
@@ -332,6 +335,8 @@ async fn serve(
         dir,
         own: OwnAdmin::new(node, &asking_authority),
     };
+    let inquiry = Inquiry::begin(core, (node, dir.path()), &authority)?;
+    let inquiry = AbortOnDropHandle::new(tokio::spawn(inquiry.run()));
     takeovers.check_at_start().await?;
     let stop = shutdown.child_token();
     let NodeTasks {
@@ -403,6 +408,7 @@ async fn serve(
         served = serving => served.map_err(NodeError::from),
         stopped = wait_until_stopped(core) => Err(NodeError::Raft(stopped)),
         error = takeovers.until_taken_over(&consensus, &memory, &leader_contact) => Err(error),
+        error = inquiry => Err(error.unwrap_or_else(|error| NodeError::Raft(error.to_string()))),
         never = membership::moved_leader::watch(core, &consensus, node.id) => match never {},
         () = removal::wait_until_removed(core, &leader_contact, node.id) => {
             Err(NodeError::Removed { name: node.name.clone() })

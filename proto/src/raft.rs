@@ -47,6 +47,9 @@ pub enum RaftRpc {
     Elect,
     /// Ask whether the peer would grant a vote.
     PreVote,
+    /// Ask how far the log and the state of the peer reach.
+    #[doc(hidden)]
+    Position,
 }
 
 /// Why a call to a peer failed.

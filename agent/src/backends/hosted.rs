@@ -10,6 +10,7 @@
 //! DIR/tails/                copies of the tails of volumes, unless they are on an SSD
 //! DIR/qsfs-label            the label of the cluster, encrypted
 //! DIR/qsfs-label.until-*    labels that were replaced within the delay of deletions
+//! DIR/qsfs-position         how far the metadata had come when the disk last got shards
 //! DIR/qsfs-probe            tests whether the disk accepts writes
 //! ```
 //!
@@ -24,6 +25,7 @@
 use crate::AgentError;
 use crate::backends::disk_history::DiskHistory;
 use crate::backends::notes::{self, BackendNotes};
+use crate::backends::position::DiskPosition;
 use crate::backends::problem::{BackendProblem, MarkerError};
 use crate::backends::shared_space::FilesystemSpace;
 use crate::backends::store::{
@@ -232,6 +234,7 @@ pub(crate) struct HostedBackend {
     key: Mutex<Option<Secret>>,
     /// Set while the namespace is open, for the case that root runs the agent of another user.
     owner: Mutex<OwnerGuard>,
+    pub(crate) position: Arc<DiskPosition>,
 }
 
 /// Schedule of the attempts to reopen the namespace and of the write tests.
@@ -286,6 +289,7 @@ impl HostedBackend {
             notes_due: Mutex::new(None),
             key: Mutex::new(None),
             owner: Mutex::default(),
+            position: Arc::new(DiskPosition::new(&backend.dir)),
         }
     }
 
@@ -368,6 +372,7 @@ impl HostedBackend {
             (Err(missing), _) => {
                 // Open files would prevent the disk from being unmounted.
                 self.close(&missing);
+                self.position.forget();
                 return Err(missing);
             }
             (Ok(()), Err(closed)) => closed.clone(),
@@ -388,6 +393,8 @@ impl HostedBackend {
         }
         drop(opened);
         self.close(&problem);
+        // A metadata node that starts waits for this, and the index of a large disk takes minutes.
+        self.position.load();
         let reopened = self.open();
         let usage = reopened
             .as_ref()

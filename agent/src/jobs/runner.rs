@@ -153,6 +153,10 @@ impl JobRunner {
                 }
                 None
             }
+            AgentOrder::Position(order) => {
+                self.rebuilder.stores.handler.order_position(order);
+                None
+            }
             AgentOrder::Settings(settings) => {
                 self.settings.send_replace(Some(settings));
                 None

@@ -56,6 +56,8 @@ pub(crate) struct SessionTask {
     pub(crate) events: mpsc::Sender<SessionEvent>,
     /// Notified when the agent has a new certificate. A new session then shows it to metad before the old one expires.
     pub(crate) renewed: Arc<Notify>,
+    /// Notified when a disk has a new position. A commit may wait for the heartbeat that shows it.
+    pub(crate) positioned: Arc<Notify>,
     pub(crate) shutdown: CancellationToken,
 }
 
@@ -135,6 +137,10 @@ impl SessionTask {
                         period = self.heartbeat_period();
                         due.as_mut().reset(Instant::now());
                     }
+                    continue;
+                }
+                () = self.positioned.notified() => {
+                    due.as_mut().reset(Instant::now());
                     continue;
                 }
                 () = self.renewed.notified() => return "a new certificate is in use".to_owned(),

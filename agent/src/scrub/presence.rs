@@ -1,5 +1,5 @@
-//! Finds the shards that are missing on a disk that was taken over. The disk may be an old copy of the backend, and
-//! the next scrub would take days to notice that.
+//! Finds the shards that are missing on a disk that was taken over, or whose position is behind. The disk may be an old
+//! copy of the backend, and the next scrub would take days to notice that.
 //!
 //! Only the index of the backend is asked, so no piece is read. The file `unchecked-ID` in the data directory makes the
 //! check begin again after a restart.
@@ -46,6 +46,7 @@ pub(crate) fn request(data: &Path, backend: BackendId) -> Result<(), AgentError>
 }
 
 /// The check of one backend.
+#[derive(Clone)]
 pub(crate) struct PresenceCheck {
     pub(crate) backend: BackendId,
     pub(crate) cluster: Arc<dyn MetadApi>,
@@ -59,6 +60,13 @@ impl PresenceCheck {
         if !request.exists() {
             return;
         }
+        self.report_missing().await;
+        // If the file stays, the check is only repeated.
+        drop(std::fs::remove_file(request));
+    }
+
+    /// Returns when metad knows all shards that the backend lacks.
+    pub(crate) async fn report_missing(&self) {
         let mut backoff = Backoff::new(PAUSE_MIN, PAUSE_MAX);
         let mut after = (VolumeId::from_bytes([0; 16]), DatafileId(0));
         let mut missing = 0;
@@ -77,8 +85,6 @@ impl PresenceCheck {
             }
         }
         tracing::info!(backend = %self.backend, missing, "checked which shards the disk has");
-        // If the file stays, the check is only repeated.
-        drop(std::fs::remove_file(request));
     }
 
     /// Reports the missing shards of the next page. Returns its last record and their number, or `None` at the end.

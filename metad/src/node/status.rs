@@ -188,6 +188,7 @@ pub(super) async fn gather(
         None => follower_view(consensus, scans).await,
     };
     view.copies_behind = copies_behind;
+    view.findings.extend(network.witnesses.finding());
     memory.with_term(|term| {
         view.findings
             .extend(other_side::find_clusters(term, wall_ms))
@@ -326,11 +327,17 @@ fn state_view(state: &State<&Rows>, now_ms: u64) -> Result<StateView, KvError> {
         copies: state.copies()?,
         fenced: state.fenced_clients()?,
         has_main_home: state.main_location()?.is_some(),
-        others_joined: state.others_joined()?,
+        others_joined: has_had_other_nodes(state)?,
         retention: retention::RetentionView::read(state, now_ms)?,
         rot: state.rot()?,
         controls: state.repair_controls()?,
     })
+}
+
+/// An only machine gets another id in each recovery, but that gives the cluster no second node to miss.
+fn has_had_other_nodes(state: &State<&Rows>) -> Result<bool, KvError> {
+    let all = [state.members()?, state.removed_members()?].concat();
+    Ok(state.others_joined()? && all.iter().any(|member| member.name != all[0].name))
 }
 
 fn leader_view(

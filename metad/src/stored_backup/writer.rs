@@ -256,10 +256,15 @@ impl BackupWriter {
     /// Returns the healthy backends of the agents that are connected to this leader. A cluster that was restored as a
     /// test has no connected agents, so it never overwrites the labels of the real cluster.
     fn connected_backends(&self) -> Vec<Backend> {
-        let Some(agents) = self
-            .memory
-            .with_term(|term| term.sessions.keys().copied().collect::<BTreeSet<_>>())
-        else {
+        // The first heartbeat of an agent may show that this node has gone back, and that its disks have a newer label.
+        let heard = self.memory.with_term(|term| {
+            let has_reported = |agent: &AgentId| {
+                let session = term.facts.agents.get(agent);
+                session.is_some_and(|session| session.heard_ms > 0)
+            };
+            BTreeSet::from_iter(term.sessions.keys().copied().filter(has_reported))
+        });
+        let Some(agents) = heard else {
             return Vec::new();
         };
         let mut backends = self
@@ -350,6 +355,9 @@ impl BackupWriter {
         let kits = label.kit_secrets()?.into_keys().collect();
         let newest_ms = label.backups.last().map_or(0, |backup| backup.time_ms);
         self.memory.with_term(|term| {
+            if let Some(witnesses) = &mut term.witnesses {
+                witnesses.note_label(|agent| !refusing.contains(&agent));
+            }
             term.stored_backup.kits = kits;
             term.stored_backup.newest_ms = newest_ms;
             term.stored_backup.refusing = refusing;

@@ -255,6 +255,7 @@ impl RaftTransport for Fake {
             | RaftRpc::Snapshot
             | RaftRpc::ReadIndex
             | RaftRpc::Elect
+            | RaftRpc::Position
             | RaftRpc::PreVote => Ok(payload),
         }
     }

@@ -195,7 +195,7 @@ wire_oneof!(AgentOrder in agent_order;
         Scrub = ScrubBackend { backend },
         Reencode = Reencode { from, to },
     }
-    values { Rebuild, Settings, Backends }
+    values { Rebuild, Settings, Backends, Position }
     units {}
 );
 

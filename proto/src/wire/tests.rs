@@ -13,9 +13,9 @@ use crate::api::{
     TokenInfo, UploadReport, Verdict, Volume, VolumeSettings, VolumeTail,
 };
 use crate::internal::{
-    AbsentTails, BackendClaim, DiskCondition, MirrorReport, OffsiteStatus, SafeState,
-    SetAsideStatus, StorageClaim, StorageKind, SurvivingState, VolumeCapacity, VolumeFork,
-    VolumeForks, VolumeLocations, VolumeSegment, VolumeStorage,
+    AbsentTails, BackendClaim, DiskCheck, DiskCondition, DiskWitness, MirrorReport, OffsiteStatus,
+    PositionOrder, SafeState, SetAsideStatus, StorageClaim, StorageKind, SurvivingState,
+    VolumeCapacity, VolumeFork, VolumeForks, VolumeLocations, VolumeSegment, VolumeStorage,
 };
 use crate::query::{Answer, Query};
 use crate::server::{CallError, RequestId};
@@ -319,7 +319,8 @@ arb_struct!(ClientReport {
     overdue_snapshot,
     snapshot_bytes,
     is_nearly_full,
-    slowdown
+    slowdown,
+    wanted_bytes,
 });
 arb_struct!(OverdueSnapshot { late_s, problem });
 arb_enum!(FsyncMode: |_| Self::Local, |_| Self::Remote, |r| Self::Degrade(Arb::arb(r)));
@@ -426,6 +427,14 @@ arb_struct!(DiskCondition {
     request_ms,
     is_sustained
 });
+arb_enum!(DiskCheck: |_| DiskCheck::Due, |_| DiskCheck::Running, |_| DiskCheck::Done);
+arb_struct!(DiskWitness { position, check });
+arb_struct!(PositionOrder {
+    backend,
+    former,
+    position,
+    check_first
+});
 arb_struct!(VolumeSegment { volume, id });
 arb_struct!(BackendFacts {
     backend,
@@ -449,6 +458,8 @@ arb_struct!(BackendFacts {
     is_resting,
     absent_tails,
     disk_condition,
+    witness,
+    names_reserve_bytes,
 });
 arb_struct!(AddressCheck {
     agent,
@@ -961,6 +972,7 @@ arb_enum!(AgentOrder:
     |r| Self::Scrub { backend: Arb::arb(r) },
     |r| Self::Settings(Arb::arb(r)),
     |r| Self::Backends(Arb::arb(r)),
+    |r| Self::Position(Arb::arb(r)),
 );
 arb_enum!(AgentReport:
     |r| Self::Heartbeat { facts: Arb::arb(r), checks: Arb::arb(r) },

@@ -10,9 +10,9 @@ use crate::api::{
     TailSegment, TokenInfo, UploadReport, Verdict, Volume, VolumeSettings, VolumeTail,
 };
 use crate::internal::{
-    AbsentTails, BackendClaim, DiskCondition, MirrorReport, OffsiteStatus, SafeState,
-    SetAsideStatus, StorageClaim, StorageKind, SurvivingState, TimeGap, VolumeCapacity,
-    VolumeLocations, VolumeSegment, VolumeStorage, WitnessedTime,
+    AbsentTails, BackendClaim, DiskCheck, DiskCondition, DiskWitness, MirrorReport, OffsiteStatus,
+    PositionOrder, SafeState, SetAsideStatus, StorageClaim, StorageKind, SurvivingState, TimeGap,
+    VolumeCapacity, VolumeLocations, VolumeSegment, VolumeStorage, WitnessedTime,
 };
 use crate::raft::RaftRpc;
 use crate::status::{
@@ -52,7 +52,8 @@ wire_enum!(RaftRpc {
     Snapshot,
     ReadIndex,
     Elect,
-    PreVote
+    PreVote,
+    Position
 });
 wire_enum!(StatusVerdict {
     Ok,
@@ -195,7 +196,8 @@ wire_struct!(ClientReport {
     overdue_snapshot,
     snapshot_bytes,
     is_nearly_full,
-    slowdown
+    slowdown,
+    wanted_bytes,
 });
 wire_struct!(OverdueSnapshot { late_s, problem });
 super::wire_oneof!(FsyncMode in fsync_mode; fields {} values { Degrade } units { Local, Remote });
@@ -302,6 +304,14 @@ wire_struct!(DiskCondition {
     request_ms,
     is_sustained
 });
+wire_enum!(DiskCheck { Due, Running, Done });
+wire_struct!(DiskWitness { position, check });
+wire_struct!(PositionOrder {
+    backend,
+    former,
+    position,
+    check_first
+});
 wire_struct!(VolumeSegment { volume, id });
 wire_struct!(BackendFacts {
     backend,
@@ -325,6 +335,8 @@ wire_struct!(BackendFacts {
     is_resting,
     absent_tails,
     disk_condition,
+    witness,
+    names_reserve_bytes,
 });
 wire_struct!(AddressCheck {
     agent,

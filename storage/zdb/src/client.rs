@@ -509,6 +509,13 @@ impl ZdbClient {
         self.command(&[b"LABEL"]).await.map(bulk)
     }
 
+    /// Get a line for each disk of an agent, with the id of its backend and its position.
+    #[doc(hidden)]
+    pub async fn positions(&self) -> Result<Bytes, ClientError> {
+        let answer = self.command(&[b"POSITIONS"]).await?;
+        Ok(bulk(answer).unwrap_or_default())
+    }
+
     /// Store the label of the cluster on all backends of an agent.
     pub async fn set_label(&self, label: &[u8]) -> Result<(), ClientError> {
         self.command(&[b"LABEL", label]).await.map(drop)

@@ -238,6 +238,7 @@ impl Mount {
             disk_full: self.cache.full().unwrap_or_default(),
             snapshot_bytes: self.namespace().snapshot_bytes(),
             is_nearly_full: self.compaction.is_nearly_full(),
+            wanted_bytes: None,
             slowdown: store
                 .backlog()
                 .slowdown()

@@ -21,6 +21,7 @@ use super::prevote::{self, PreVoteGrant, PreVoteReply, PreVoteRequest, VoterStat
 use crate::log::storage::LogStore;
 use crate::node::peers::heartbeats::GAP_MAX;
 use crate::node::peers::network::Network;
+use crate::node::witnesses::position::last_entry;
 use crate::raft::{LogId, Raft, Vote};
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
@@ -221,6 +222,9 @@ impl Elections {
 
     /// Answers the pre-vote request of `from`.
     pub(crate) fn reply(&self, from: MetadId, request: PreVoteRequest) -> PreVoteReply {
+        if !self.network.witnesses.allow_leader_with(request.last) {
+            return PreVoteReply::Denied;
+        }
         let voter_state = self.voter_state();
         let own = self.raft.metrics().borrow().id;
         let mut grant = self.grant.lock();
@@ -234,8 +238,7 @@ impl Elections {
     }
 
     fn last(&self) -> Option<LogId> {
-        let (purged, last) = self.log.bounds();
-        last.or(purged)
+        last_entry(&self.log)
     }
 
     fn voter_state(&self) -> VoterState {
@@ -333,6 +336,10 @@ impl Elections {
                     pause = next_idle_tick();
                     continue;
                 };
+                if !self.network.witnesses.allow_leader_with(self.last()) {
+                    pause = sleep(POLL_INTERVAL);
+                    continue;
+                }
                 if !voter_view.others.is_empty() && silent < PROBE_AFTER {
                     (prevote_after, refusal_counts) = (random_between(PREVOTE_AFTER), true);
                     pause = sleep(PROBE_AFTER.saturating_sub(silent));

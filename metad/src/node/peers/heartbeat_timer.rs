@@ -14,6 +14,8 @@ use std::sync::Arc;
 pub(crate) fn raft_config() -> Arc<Config> {
     let mut config = Arc::unwrap_or_clone(crate::raft::config());
     config.heartbeat_interval = config.election_timeout_min - 1;
+    // A sole voter would elect itself before it has asked its peers and its witnesses.
+    config.enable_elect = false;
     Arc::new(config)
 }
 

@@ -11,13 +11,14 @@ use crate::log::storage::LogStore;
 use crate::node::consensus::Consensus;
 use crate::node::elections::election::Elections;
 use crate::node::membership::{names, removal};
+use crate::node::witnesses::position::{NodePosition, contradicts_applied, last_entry};
 use crate::raft::proposed::decode_append;
-use crate::raft::{Raft, TypeConfig};
+use crate::raft::{LogId, Raft, TypeConfig};
 use crate::state::kv::KvError;
 use async_trait::async_trait;
 use bytes::Bytes;
 use openraft::error::Fatal;
-use openraft::raft::{InstallSnapshotRequest, VoteRequest};
+use openraft::raft::{AppendEntriesRequest, InstallSnapshotRequest, VoteRequest};
 use parking_lot::Mutex;
 use qsfs_proto::raft::RaftRpc;
 use qsfs_proto::server::{CallError, RaftTransport};
@@ -40,6 +41,15 @@ enum MessageRefusal {
     WrongSender { from: MetadId, claimed: u64 },
     #[error("{}", unknown_entry(&.0.to_string()))]
     UndecodableEntry(postcard::Error),
+    #[error(
+        "the leader's entry {sent} rules out the entry {applied} that this metad has applied, so one of the two has \
+         gone back in time"
+    )]
+    OtherHistory { sent: LogId, applied: LogId },
+    #[error(
+        "the data disks know newer changes than the log of the candidate, or have not answered yet"
+    )]
+    Witnessed,
     #[error(transparent)]
     NewerEntry(#[from] NewerEntry),
     #[error(transparent)]
@@ -86,13 +96,50 @@ impl Inbound {
     /// Logs, at most every [`LOG_INTERVAL`], that entries of the leader are refused. The node keeps its state and does
     /// not apply entries that it cannot understand.
     fn log_unknown_entry(&self, from: MetadId, error: &dyn Display) {
-        let mut last_logged = self.last_logged.lock();
-        if last_logged.is_none_or(|at| at.elapsed() >= LOG_INTERVAL) {
-            *last_logged = Some(Instant::now());
+        if self.may_log() {
             tracing::error!(
                 leader = %from, %error,
                 "entries of the leader are refused; this metad stays behind until it is upgraded"
             );
+        }
+    }
+
+    fn may_log(&self) -> bool {
+        let mut last_logged = self.last_logged.lock();
+        let is_due = last_logged.is_none_or(|at| at.elapsed() >= LOG_INTERVAL);
+        if is_due {
+            *last_logged = Some(Instant::now());
+        }
+        is_due
+    }
+
+    /// Refuses entries for which Raft would drop an applied one. Raft itself refuses those of a former leader.
+    fn check_history(
+        &self,
+        request: &AppendEntriesRequest<TypeConfig>,
+    ) -> Result<(), MessageRefusal> {
+        let is_former = request.vote.leader_id() < self.raft.metrics().borrow().vote.leader_id();
+        let applied = self.consensus.machine().raft_row().applied;
+        let Some(applied) = applied.filter(|_| !is_former) else {
+            return Ok(());
+        };
+        let entries = request.entries.iter().map(|entry| entry.log_id);
+        let mut sent = request.prev_log_id.into_iter().chain(entries);
+        let held = |id: &LogId| (id.index <= applied.index).then(|| self.log.id_at(id.index))?;
+        let Some(sent) = sent.find(|id| contradicts_applied(*id, held(id), applied)) else {
+            return Ok(());
+        };
+        let refusal = MessageRefusal::OtherHistory { sent, applied };
+        if self.may_log() {
+            tracing::error!(%refusal, "entries of the leader are refused; see `qsfs status`");
+        }
+        Err(refusal)
+    }
+
+    fn check_candidate(&self, last: Option<LogId>) -> Result<(), MessageRefusal> {
+        match self.network.witnesses.allow_leader_with(last) {
+            true => Ok(()),
+            false => Err(MessageRefusal::Witnessed),
         }
     }
 
@@ -123,6 +170,7 @@ impl Inbound {
                     .map_err(MessageRefusal::UndecodableEntry)
                     .inspect_err(|error| self.log_unknown_entry(from, error))?;
                 self.check_leader(from, &request.vote)?;
+                self.check_history(&request)?;
                 self.elections.leader_contact().note(from.0);
                 let machine = self.consensus.machine();
                 let program = machine.environment().program;
@@ -150,6 +198,7 @@ impl Inbound {
                 let request: VoteRequest<u64> = decode(&payload)?;
                 check_sender(from, &request.vote)?;
                 self.check_member(from)?;
+                self.check_candidate(request.last_log_id)?;
                 let vote = self.raft.vote(request).await;
                 Ok(encode(&(
                     vote,
@@ -164,6 +213,7 @@ impl Inbound {
             }
             RaftRpc::Elect => {
                 self.check_member(from)?;
+                self.check_candidate(last_entry(&self.log))?;
                 self.raft.trigger().elect().await.map_err(Box::new)?;
                 Ok(encode(&()))
             }
@@ -171,6 +221,11 @@ impl Inbound {
                 let request = decode(&payload)?;
                 self.check_member(from)?;
                 Ok(encode(&self.elections.reply(from, request)))
+            }
+            RaftRpc::Position => {
+                self.check_member(from)?;
+                let machine = self.consensus.machine();
+                Ok(encode(&NodePosition::of(machine, &self.log)?))
             }
             RaftRpc::ReadIndex => {
                 let request = ReadIndexRequest::decode(&payload)?;

@@ -13,6 +13,9 @@ use crate::node::consensus::majority_clock::PeerClocks;
 use crate::node::elections::prevote::{PreVoteReply, PreVoteRequest};
 use crate::node::membership::members::HEALTHY_WITHIN;
 use crate::node::membership::removal::RemovalNotices;
+use crate::node::witnesses::Witnesses;
+use crate::node::witnesses::inquiry::{NotCompared, compare_peer};
+use crate::node::witnesses::position::NodePosition;
 use crate::raft::proposed::encode_append;
 use crate::raft::{LogId, TypeConfig, Vote};
 use crate::state_machine::StateMachine;
@@ -146,6 +149,7 @@ pub struct Network {
     own_info: Arc<Mutex<NodeInfo>>,
     peer_infos: PeerInfos,
     pub(in crate::node) clocks: PeerClocks,
+    pub(in crate::node) witnesses: Witnesses,
 }
 
 /// The newest report of each peer, and when it arrived.
@@ -189,6 +193,7 @@ impl Network {
             own_info: Arc::default(),
             peer_infos: PeerInfos::default(),
             clocks: PeerClocks::default(),
+            witnesses: Witnesses::default(),
         }
     }
 
@@ -258,6 +263,20 @@ impl Network {
         let peer = self.peer(voter, address)?;
         peer.call(RaftRpc::Elect, encode(&()), deadline).await?;
         Ok(())
+    }
+
+    /// Asks a peer how far its history reaches. Returns `None` if it runs but does not tell, as older versions do.
+    pub(crate) async fn request_position(
+        &self,
+        peer: MetadId,
+        address: &str,
+        deadline: Duration,
+    ) -> Result<Option<NodePosition>, PeerRequestError> {
+        let peer = self.peer(peer, address)?;
+        match peer.call(RaftRpc::Position, encode(&()), deadline).await {
+            Err(RaftCallError::Refused { .. }) => Ok(None),
+            reply => Ok(Some(decode(&reply?)?)),
+        }
     }
 
     /// Asks a voter whether it would vote for this node; `None` if it does not answer.
@@ -466,10 +485,18 @@ impl PeerLink {
         Ok(self.bulk.get_or_init(|| bulk).clone())
     }
 
+    async fn compare(&self, vote: &Vote) -> Result<(), NotCompared> {
+        let peer = (MetadId(self.target), self.address.as_str());
+        compare_peer(&self.network, (&self.machine, &self.log), vote, peer).await
+    }
+
     pub(super) async fn append(
         &self,
         mut request: AppendEntriesRequest<TypeConfig>,
     ) -> (Option<LogId>, Appended) {
+        if let Err(error) = self.compare(&request.vote).await {
+            return (None, Err(RPCError::Unreachable(Unreachable::new(&error))));
+        }
         if let Err(paused) = self.log.cap_commit_index(&mut request) {
             return (None, Err(RPCError::Unreachable(Unreachable::new(&paused))));
         }
@@ -591,6 +618,8 @@ impl PeerLink {
         let reply = match reply {
             Ok(reply) => reply,
             Err(error @ RaftCallError::Unreachable { .. }) => {
+                // This machine may have been restored together with its memory.
+                self.network.witnesses.set_compared(self.target, false);
                 return Err(RPCError::Unreachable(Unreachable::new(&error)));
             }
             Err(RaftCallError::Timeout { .. }) => {
@@ -644,6 +673,8 @@ impl RaftNetwork<TypeConfig> for PeerConnection {
         rpc: InstallSnapshotRequest<TypeConfig>,
         _: RPCOption,
     ) -> CallResult<InstallSnapshotResponse<u64>, RaftError<u64, InstallSnapshotError>> {
+        let compared = self.link.compare(&rpc.vote).await;
+        compared.map_err(|error| RPCError::Unreachable(Unreachable::new(&error)))?;
         // The peer verifies the whole snapshot before it answers the last chunk, so that chunk is repeated after a
         // timeout.
         loop {

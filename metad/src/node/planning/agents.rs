@@ -2,6 +2,7 @@
 
 use super::leader_memory::{LeaderMemory, LeaderTerm, SessionHandle};
 use crate::node::consensus::Consensus;
+use crate::node::witnesses::disks::{self, Objected};
 use crate::plan::free_space::is_short;
 use crate::state::command::Command;
 use crate::state::tombstones::Place;
@@ -50,6 +51,9 @@ pub(crate) fn open_session(
         }
         let serial = term.next_serial();
         term.facts.session_began(agent, now_ms);
+        term.witnesses
+            .iter_mut()
+            .for_each(|all| all.end_session(agent));
         // The agent may have brought a disk with shards that were reported as missing, so failed rebuilds may work now.
         term.facts.failed.clear();
         term.index.retry_blocked();
@@ -101,6 +105,9 @@ async fn handle_reports(
         if is_current(term, agent, serial) {
             term.sessions.remove(&agent);
             term.facts.session_ended(agent);
+            term.witnesses
+                .iter_mut()
+                .for_each(|all| all.end_session(agent));
         }
     });
     tracing::info!(%agent, "agent session ended");
@@ -123,10 +130,12 @@ async fn handle_report(
         AgentReport::Heartbeat { facts, checks } => {
             let changed = memory.with_term(|term| {
                 let reached = term.facts.record_address_checks(agent, checks);
-                heartbeat(term, agent, facts, now_ms) || reached
+                Ok(heartbeat(term, agent, facts, now_ms)? || reached)
             });
-            if changed == Some(true) {
-                memory.replan();
+            match changed {
+                Some(Ok(true)) => memory.replan(),
+                Some(Err(Objected)) => memory.end_term(),
+                Some(Ok(false)) | None => {}
             }
         }
         AgentReport::Reencoded { .. } => {
@@ -214,7 +223,12 @@ async fn handle_report(
 
 /// Records the facts about the backends that the agent hosts, and ignores facts about other backends. Returns whether
 /// the plan may change.
-fn heartbeat(term: &mut LeaderTerm, agent: AgentId, facts: Vec<BackendFacts>, now_ms: u64) -> bool {
+fn heartbeat(
+    term: &mut LeaderTerm,
+    agent: AgentId,
+    facts: Vec<BackendFacts>,
+    now_ms: u64,
+) -> Result<bool, Objected> {
     let mut own: Vec<_> = facts
         .into_iter()
         .filter(|fact| {
@@ -222,6 +236,8 @@ fn heartbeat(term: &mut LeaderTerm, agent: AgentId, facts: Vec<BackendFacts>, no
             backend.is_some_and(|backend| backend.agent == agent)
         })
         .collect();
+    disks::hear(term, &mut own)?;
+    disks::send_orders(term, false);
     own.extend(unreported(term, agent, &own, now_ms));
     let not_up = own.iter().any(|fact| {
         let backend = term.index.sites().backend(fact.backend);
@@ -244,7 +260,9 @@ fn heartbeat(term: &mut LeaderTerm, agent: AgentId, facts: Vec<BackendFacts>, no
     if changed || freed {
         term.index.retry_blocked();
     }
-    changed || not_up || short || freed
+    let witnesses = term.witnesses.as_ref();
+    let needs_term_id = witnesses.is_some_and(|all| matches!(all.missing_term_id(), Ok(Some(_))));
+    Ok(changed || not_up || short || freed || needs_term_id)
 }
 
 /// Returns facts for the backends that an agent has left out of its heartbeat, as after it has joined again with only
@@ -359,7 +377,7 @@ mod tests {
                 healthy: true,
                 ..BackendFacts::default()
             };
-            heartbeat(&mut term, AgentId(1), vec![first], now_ms);
+            heartbeat(&mut term, AgentId(1), vec![first], now_ms).expect("no witness");
             let all = term.facts.backends.values();
             all.map(|facts| facts.healthy).collect::<Vec<_>>()
         };
@@ -384,8 +402,9 @@ mod tests {
             AgentId(1),
             vec![found(1, Some(30)), found(2, Some(0))],
             10_100,
-        );
-        heartbeat(&mut term, AgentId(2), vec![found(3, None)], 10_200);
+        )
+        .expect("no witness");
+        heartbeat(&mut term, AgentId(2), vec![found(3, None)], 10_200).expect("no witness");
         let ages = |term: &LeaderTerm, now_ms| {
             let facts = backend_facts(term, now_ms).into_iter();
             facts
@@ -400,7 +419,7 @@ mod tests {
             ages(&term, 12_100),
             [(1, Some(2_030)), (2, Some(2_000)), (3, None)]
         );
-        heartbeat(&mut term, AgentId(1), vec![found(1, Some(5))], 12_100);
+        heartbeat(&mut term, AgentId(1), vec![found(1, Some(5))], 12_100).expect("no witness");
         assert_eq!(ages(&term, 12_100)[0], (1, Some(5)));
     }
 }

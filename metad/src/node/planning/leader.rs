@@ -9,6 +9,7 @@ use crate::log::storage::LogStore;
 use crate::node::consensus::Consensus;
 use crate::node::membership::{copies, members};
 use crate::node::peers::network::Network;
+use crate::node::witnesses::disks::{self, DiskWitnesses};
 use crate::placement::stored_shard_bytes;
 use crate::plan::deleting_bytes::{DeletingBytes, TombstoneScan};
 use crate::plan::facts::{RunningDeletion, RunningJob};
@@ -81,7 +82,7 @@ pub(crate) async fn run(
         }
         tracing::info!(term, "this metad became the leader");
         let was_certain = consensus.certain_ms().is_some();
-        match begin(&consensus).await {
+        match begin(&consensus, (&network, &log)).await {
             Ok(begun) => memory.begin_term(begun),
             Err(error) => {
                 tracing::error!(%error, "cannot read the state; this metad cannot plan");
@@ -117,7 +118,11 @@ pub(crate) async fn run(
     clippy::redundant_closure,
     reason = "the bare function is not general enough over the lifetime of the view"
 )]
-async fn begin(consensus: &Consensus) -> Result<LeaderTerm, KvError> {
+async fn begin(
+    consensus: &Consensus,
+    (network, log): (&Network, &LogStore),
+) -> Result<LeaderTerm, KvError> {
+    let witnesses = DiskWitnesses::new(consensus, log, &network.witnesses)?;
     consensus.begin_term()?;
     let machine = consensus.machine();
     let deleting = DeletingBytes::default();
@@ -131,6 +136,7 @@ async fn begin(consensus: &Consensus) -> Result<LeaderTerm, KvError> {
     }
     let mut term = LeaderTerm::new(index, consensus.now_ms());
     term.deleting = deleting;
+    term.witnesses = Some(witnesses);
     Ok(term)
 }
 
@@ -267,6 +273,8 @@ async fn plan_once(
         wake_at_ms = Some(now_ms);
     }
     proposals.extend(enable_repair_controls(consensus)?);
+    let term_id = memory.with_term(|term| renew_positions(term, consensus));
+    proposals.splice(..0, term_id.transpose()?.flatten());
     let holds_deletions = copies::is_any_silent(consensus, network);
     if !confirmations.is_empty() && !holds_deletions {
         match copies::have_all_applied_entries(consensus) {
@@ -284,6 +292,9 @@ async fn plan_once(
         let mut decisions = std::mem::take(&mut term.plan.decisions);
         if holds_deletions {
             decisions.retain_mut(|decision| keep_urgent_deletions(term, &near_limit, decision));
+        }
+        if (term.witnesses.as_ref()).is_some_and(DiskWitnesses::hold_deletions) {
+            decisions.retain(|decision| !is_deletion(decision));
         }
         for decision in decisions {
             if let Some(command) = execute(term, decision, now_ms) {
@@ -303,6 +314,24 @@ async fn plan_once(
         }
     }
     Ok(wake_at_ms)
+}
+
+/// Gives the disks the positions that are due. Returns the command that gives this term its id, if they wait for that.
+fn renew_positions(
+    term: &mut LeaderTerm,
+    consensus: &Consensus,
+) -> Result<Option<Command>, KvError> {
+    disks::send_orders(term, false);
+    let missing = term.witnesses.as_ref().map(DiskWitnesses::missing_term_id);
+    let missing = missing.transpose()?.flatten();
+    Ok(missing.filter(|command| command.feature_level() <= consensus.cluster_level()))
+}
+
+const fn is_deletion(decision: &Decision) -> bool {
+    matches!(
+        decision,
+        Decision::OrderDeletes(_) | Decision::OrderEarlyDeletes(_) | Decision::Delete { .. }
+    )
 }
 
 /// The volumes that are about to refuse writes because of their storage limit.

@@ -3,6 +3,7 @@
 
 use super::repair_progress::RepairProgress;
 use crate::node::service::leases::{LeaseHolders, RefusedTakeovers};
+use crate::node::witnesses::disks::DiskWitnesses;
 use crate::plan::Plan;
 use crate::plan::deleting_bytes::DeletingBytes;
 use crate::plan::facts::Facts;
@@ -65,6 +66,7 @@ pub struct LeaderTerm {
     pub(crate) clock_faults: crate::node::status::ClockFaults,
     /// A finding for each node that belongs to a second cluster.
     pub(crate) other_clusters: Vec<qsfs_proto::status::Finding>,
+    pub(crate) witnesses: Option<DiskWitnesses>,
     pub(crate) repairs: RepairProgress,
     pub(crate) rebalancer: Rebalancer,
     serial: u64,

@@ -3,6 +3,7 @@
 use super::{Service, leases};
 use crate::node::membership::copies;
 use crate::node::planning::leader_memory::{LeaderTerm, WriterReport};
+use crate::node::witnesses::disks;
 use crate::placement;
 use crate::state::command::{Command, Reply};
 use qsfs_metad_state::internal::volume_that_needs;
@@ -272,6 +273,7 @@ impl Service {
             mutation,
             Mutation::CommitDatafiles { .. } | Mutation::SetTailLog { .. }
         );
+        let moves_head = matches!(mutation, Mutation::CommitDatafiles { head: Some(_), .. });
         let command = self.protect(caller, mutation).await?;
         self.consensus.wait_for_level(&command).await;
         let command = self.audited(name, command).await?;
@@ -289,8 +291,11 @@ impl Service {
                 if let Applied::Epoch(epoch) = &applied {
                     tracing::info!(%epoch, "lease granted");
                 }
-                if must_be_copied {
-                    copies::wait_until_copied(&self.consensus, &self.network).await;
+                let copied = copies::wait_until_copied(&self.consensus, &self.network);
+                if moves_head {
+                    tokio::join!(copied, disks::wait_until_witnessed(&self.memory));
+                } else if must_be_copied {
+                    copied.await;
                 }
                 Ok(applied)
             }

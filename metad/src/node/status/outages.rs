@@ -4,6 +4,7 @@
 //! only a person can change that. It ends when the backends return, or are replaced, drained or retired.
 
 use super::findings::StatusInputs;
+use crate::node::witnesses::disks::MAY_BE_OLD;
 use crate::state::backends::BackendLoad;
 use qsfs_proto::api::{Absence, Backend, BackendFacts, Intent, Verdict};
 use qsfs_proto::status::{Finding, FindingKind, StatusVerdict};
@@ -71,6 +72,12 @@ fn backend_text(inputs: &StatusInputs<'_>, entry: &LoadedBackend) -> String {
     let Backend {
         id, location, node, ..
     } = &entry.0;
+    if failure(inputs, &entry.0).is_some_and(|facts| facts.problem == MAY_BE_OLD) {
+        return format!(
+            "disk {id} on {location}/{node} may be an older copy: its agent checks which shards it lacks, and these are \
+             then repaired. Wait for that"
+        );
+    }
     if failure(inputs, &entry.0).is_some_and(|facts| facts.is_starting) {
         return format!(
             "disk {id} on {location}/{node} is starting: its agent reads the index of its pieces. Wait for that"

@@ -365,6 +365,12 @@ impl LogStore {
         self.segments.lock().purgeable(upto, kept)
     }
 
+    /// The id of the entry with this index, if the log has it.
+    #[doc(hidden)]
+    pub fn id_at(&self, index: u64) -> Option<LogId> {
+        self.segments.lock().id_at(index)
+    }
+
     /// The ids of the last purged entry and of the last entry.
     pub fn bounds(&self) -> (Option<LogId>, Option<LogId>) {
         self.segments.lock().bounds()

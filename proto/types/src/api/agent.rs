@@ -66,6 +66,9 @@ pub enum AgentOrder {
         /// The new record. Its hashes are not known yet.
         to: Box<EncodingRecord>,
     },
+    /// Give a disk a newer position. It is sent only to an agent that has reported [`BackendFacts::witness`].
+    #[doc(hidden)]
+    Position(crate::internal::PositionOrder),
 }
 
 /// Report of an agent, sent on its session stream.

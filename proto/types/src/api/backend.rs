@@ -141,6 +141,13 @@ pub struct BackendFacts {
     /// pass it on.
     #[serde(default)]
     pub disk_condition: Option<DiskCondition>,
+    /// Set while the disk of a hosted backend is there. Older agents do not report it, and metad does not pass it on.
+    #[serde(default)]
+    pub witness: Option<crate::internal::DiskWitness>,
+    /// The bytes that contents leave free for journals and checkpoints. metad adds this number. It is 0 from older
+    /// versions.
+    #[serde(default)]
+    pub names_reserve_bytes: u64,
 }
 
 /// What an agent has seen of a disk since it started, in the last 30 days at most.

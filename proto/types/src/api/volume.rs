@@ -74,7 +74,8 @@ pub struct RemovedVolumes {
     pub grace_ms: u64,
 }
 
-/// What a writer reports with every lease renewal. It is shown in status and never affects a decision.
+/// What a writer reports with every lease renewal. The status shows it, and it tells the leader when a write
+/// needs room.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct ClientReport {
     /// Written bytes that are not pushed yet.
@@ -108,6 +109,10 @@ pub struct ClientReport {
     /// in the Raft log.
     #[serde(skip)]
     pub slowdown: String,
+    /// The plaintext bytes for which the backends must have room before a waiting write or a blocked push can go on, or
+    /// 0 if none waits. Older writers do not report it. The field is not stored in the Raft log.
+    #[serde(skip)]
+    pub wanted_bytes: Option<u64>,
 }
 
 impl ClientReport {

@@ -6,6 +6,7 @@
 //! | `PEEK key…` | the first bytes of the values, not verified |
 //! | `LENGTHS key count` | the lengths of the values of consecutive keys, without reading a datafile |
 //! | `LABEL [value]` | gets or sets the label of the cluster; needs no namespace |
+//! | `POSITIONS` | how far the metadata had come, as each disk remembers it; needs no namespace |
 
 use super::resp::{RespValue, engine_error};
 use super::session::ClientSession;
@@ -35,6 +36,12 @@ pub trait AgentHandler: Send + Sync + std::fmt::Debug {
 
     /// Stores the label durably; false if that fails. Blocking.
     fn set_label(&self, label: &[u8]) -> bool;
+
+    /// A line for each disk that is there: the id of its backend, a space, and its position. It must not block.
+    #[doc(hidden)]
+    fn positions(&self) -> String {
+        String::new()
+    }
 }
 
 fn handler(session: &ClientSession) -> Result<Arc<dyn AgentHandler>, RespValue> {
@@ -124,6 +131,10 @@ pub(super) async fn lengths(
             .map_err(|error| engine_error(&error))
     })
     .await
+}
+
+pub(super) fn positions(session: &ClientSession) -> Result<RespValue, RespValue> {
+    Ok(RespValue::Bulk(handler(session)?.positions().into()))
 }
 
 pub(super) async fn label(

@@ -48,10 +48,11 @@ pub enum ZdbCommand {
     Class,
     Asterisk,
     Lengths,
+    Positions,
 }
 
 /// Names of the commands, the most frequent ones first.
-const NAMES: [(&str, ZdbCommand); 44] = [
+const NAMES: [(&str, ZdbCommand); 45] = [
     ("GET", ZdbCommand::Get),
     ("SET", ZdbCommand::Set),
     ("DEL", ZdbCommand::Del),
@@ -96,6 +97,7 @@ const NAMES: [(&str, ZdbCommand); 44] = [
     ("CLASS", ZdbCommand::Class),
     ("*", ZdbCommand::Asterisk),
     ("LENGTHS", ZdbCommand::Lengths),
+    ("POSITIONS", ZdbCommand::Positions),
 ];
 
 impl ZdbCommand {

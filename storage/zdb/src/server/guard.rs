@@ -30,7 +30,7 @@ pub enum Access<'a> {
         /// The encoded request.
         request: &'a [u8],
     },
-    /// It reads the label of the cluster.
+    /// It reads the label of the cluster, or the positions on the disks.
     ReadLabel,
     /// It replaces the label of the cluster.
     WriteLabel,
@@ -67,6 +67,7 @@ impl<'a> Access<'a> {
             },
             ZdbCommand::Label if arguments.is_empty() => Self::ReadLabel,
             ZdbCommand::Label => Self::WriteLabel,
+            ZdbCommand::Positions => Self::ReadLabel,
             ZdbCommand::Ping
             | ZdbCommand::Hello
             | ZdbCommand::Time

@@ -222,6 +222,7 @@ impl ClientSession {
             ZdbCommand::Peek => agent_commands::peek(self, request).await,
             ZdbCommand::Lengths => agent_commands::lengths(self, request).await,
             ZdbCommand::Label => agent_commands::label(self, request).await,
+            ZdbCommand::Positions => agent_commands::positions(self),
             ZdbCommand::Stop => server_commands::stop(self),
             ZdbCommand::Hooks => server_commands::hooks(self),
             ZdbCommand::Index => datafile_commands::index(self, request),
