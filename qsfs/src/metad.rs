@@ -14,6 +14,7 @@ use clap::{Args, Subcommand};
 use qsfs_admin::address::{self, DaemonAddresses};
 use qsfs_admin::connection::ClusterConnection;
 use qsfs_admin::internal::ClusterChoice;
+use qsfs_metad::internal::WentBack;
 use qsfs_metad::internal::has_stood_down;
 use qsfs_metad::node::datadir::DataDir;
 use qsfs_metad::state::settings::{check, check_certificate_life};
@@ -347,6 +348,9 @@ async fn serve(
             Err(restart_process(&data, http, cluster))
         }
         Err(NodeError::Removed { .. }) if has_stood_down(&data) && !shutdown.is_cancelled() => {
+            Err(restart_process(&data, http, cluster))
+        }
+        Err(NodeError::Raft(_)) if WentBack::read(&data).is_some() && !shutdown.is_cancelled() => {
             Err(restart_process(&data, http, cluster))
         }
         ended => Ok(ended?),

@@ -7,6 +7,7 @@
 pub(crate) mod directories;
 mod former_authority;
 pub(crate) mod mirror;
+mod restored_machine;
 pub(crate) mod source;
 mod unread;
 mod volume_planner;
@@ -34,7 +35,7 @@ use qsfs_recovery::plan::{
 use qsfs_volume::kit::RecoveryKit;
 use qsfs_zstor::record::EncodingRecord;
 use source::{LabelKeys, Sources};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use unread::UnreadBackends;
 use volume_planner::VolumePlanner;
 
@@ -42,6 +43,8 @@ use volume_planner::VolumePlanner;
 enum OtherSource {
     /// Make a working cluster from a mirror and the recovery kit, after all disks were lost
     Mirror(Box<RecoverMirrorArguments>),
+    /// Bring the newest state back from the data disks, after the system disk of this machine has gone back in time
+    Machine(restored_machine::RecoverMachineArguments),
 }
 
 #[derive(Debug, Args)]
@@ -71,15 +74,21 @@ pub(crate) async fn run(
     arguments: RecoverArguments,
     cluster: &ClusterChoice,
 ) -> anyhow::Result<()> {
-    if let Some(OtherSource::Mirror(arguments)) = arguments.other_source {
-        return Box::pin(machine::recover_mirror(*arguments, cluster)).await;
+    match arguments.other_source {
+        Some(OtherSource::Mirror(arguments)) => {
+            return Box::pin(machine::recover_mirror(*arguments, cluster)).await;
+        }
+        Some(OtherSource::Machine(arguments)) => {
+            return Box::pin(restored_machine::run(arguments, cluster)).await;
+        }
+        None => {}
     }
     let node = arguments
         .node
         .context("the new metadata node needs --location")?;
     let sources = Sources::find(&arguments.from_backends)?;
     check_outside(&node.data(), &sources.directories)?;
-    let mut label = arguments.keys.open(&sources, cluster).await?;
+    let label = arguments.keys.open(&sources, cluster).await?;
     let answering = label.answering_metads().await?;
     if !answering.is_empty() {
         bail!(
@@ -88,34 +97,62 @@ pub(crate) async fn run(
             answering.join(", ")
         );
     }
-    let work_dir = open_work_dir(&node.data(), &label)?;
     let mut kits = arguments.keys.kits()?;
     if arguments.former_keys.trust_former_keys {
         for kit in &mut kits {
             kit.key = kit.key.for_earlier_states();
         }
     }
-    let planned = make_plan(
-        &label,
-        &sources.directories,
-        &kits,
-        &work_dir,
-        arguments.accept_loss,
-    )
-    .await;
-    // Keys and decrypted journals must not stay on the disk, also after an error.
-    let scratch = work_dir.clear_scratch()?;
-    let FinishedPlan {
-        plan,
-        history,
-        unread,
-        without_agents,
-    } = planned?;
-    backup::warn_of_new_address(&label, &node)?;
     let consent = Consent {
         apply: arguments.apply,
         accept_loss: arguments.accept_loss,
     };
+    let finished = FinishedPlan::make(&label, &sources, &kits, &node.data(), consent).await?;
+    let without_agents = finished.0.without_agents;
+    backup::warn_of_new_address(&label, &node)?;
+    let Some(recovered) = prepare(label, finished, &kits, consent)? else {
+        return Ok(());
+    };
+    backup::apply(recovered.file.clone(), &node, &arguments.keys, cluster).await?;
+    if without_agents {
+        print(
+            "then start the agents. If this machine was installed again, it takes its disks back with `qsfs join \
+             --disk DIR --kit FILE`, which needs no token here. If it was set up by hand, use its former `qsfs agent \
+             join` instead\n",
+        )?;
+    }
+    recovered.finish()
+}
+
+/// The state that a plan gives, as a backup file.
+struct RecoveredState {
+    file: PathBuf,
+    work_dir: WorkDir,
+    /// What the owner must know about a loss that they have accepted.
+    reminder: Option<String>,
+}
+
+impl RecoveredState {
+    /// Call it when a metadata node has the state.
+    fn finish(self) -> anyhow::Result<()> {
+        self.reminder.as_deref().map_or(Ok(()), print)?;
+        Ok(self.work_dir.remove()?)
+    }
+}
+
+/// Writes the backup file of a plan, unless the plan is only shown. Fails if it lacks the owner's consent to a loss.
+fn prepare(
+    mut label: ClusterLabel,
+    (finished, work_dir): (FinishedPlan, WorkDir),
+    kits: &[RecoveryKit],
+    consent: Consent,
+) -> anyhow::Result<Option<RecoveredState>> {
+    let FinishedPlan {
+        plan,
+        history,
+        unread,
+        ..
+    } = finished;
     let without_consent = Consent {
         accept_loss: false,
         ..consent
@@ -129,24 +166,18 @@ pub(crate) async fn run(
             Err(CommandError::new(ErrorKind::FindingsRemain, unread.advice()).into())
         }
         Decision::ShowOnly => {
-            print("nothing was changed; run this again with --apply to carry it out\n")
+            print("nothing was changed; run this again with --apply to carry it out\n")?;
+            Ok(None)
         }
         Decision::Apply => {
-            let file = scratch.join("backup");
+            let file = work_dir.clear_scratch()?.join("backup");
             label.set_unrecorded(plan.unrecorded());
             write_backup(&label, plan, history, &file)?;
-            backup::apply(file, &node, &arguments.keys, cluster).await?;
-            if without_agents {
-                print(
-                    "then start the agents. If this machine was installed again, it takes its disks back with `qsfs \
-                     join --disk DIR --kit FILE`, which needs no token here. If it was set up by hand, use its \
-                     former `qsfs agent join` instead\n",
-                )?;
-            }
-            if has_loss {
-                print(&unread.reminder())?;
-            }
-            Ok(work_dir.remove()?)
+            Ok(Some(RecoveredState {
+                file,
+                work_dir,
+                reminder: has_loss.then(|| unread.reminder()),
+            }))
         }
     }
 }
@@ -159,6 +190,24 @@ struct FinishedPlan {
     unread: UnreadBackends,
     /// Whether a backend was read from its directory.
     without_agents: bool,
+}
+
+impl FinishedPlan {
+    /// Makes and prints the plan, in a work directory beside the directory `data` of the node.
+    async fn make(
+        label: &ClusterLabel,
+        sources: &Sources,
+        kits: &[RecoveryKit],
+        data: &Path,
+        consent: Consent,
+    ) -> anyhow::Result<(Self, WorkDir)> {
+        let work_dir = open_work_dir(data, label)?;
+        let directories = &sources.directories;
+        let planned = make_plan(label, directories, kits, &work_dir, consent.accept_loss).await;
+        // Keys and decrypted journals must not stay on the disk, also after an error.
+        work_dir.clear_scratch()?;
+        Ok((planned?, work_dir))
+    }
 }
 
 /// Takes the plan, so that its records are freed before the restore loads them again.

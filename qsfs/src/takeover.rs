@@ -5,7 +5,8 @@
 
 mod forced;
 mod lost_changes;
-mod own_mount;
+pub(crate) mod own_mount;
+mod restored;
 mod safe_state;
 
 use crate::machine::{DATA_DIR, Machine, StoppedMetad};
@@ -17,6 +18,7 @@ use qsfs_admin::cluster_file;
 use qsfs_admin::connection::ClusterConnection;
 use qsfs_admin::internal::ClusterChoice;
 use qsfs_metad::RecoverOptions;
+use qsfs_metad::internal::WentBack;
 use qsfs_metad::node::datadir::DataDir;
 use qsfs_proto::api::{FollowerReport, Member, MetadError, Mutation};
 use qsfs_proto::internal::probe_clock;
@@ -38,6 +40,8 @@ enum TakeoverState {
     Safe,
     /// The newest state, although some or all files cannot be read until the missing disks return
     Newest,
+    /// On a machine that has gone back in time: its own older state; later changes become stranded data
+    Restored,
 }
 
 #[derive(Debug, Args)]
@@ -59,7 +63,7 @@ pub(crate) struct TakeoverArguments {
     apply: bool,
 }
 
-fn connect(data: &Path, cluster: &ClusterChoice) -> anyhow::Result<ClusterConnection> {
+pub(crate) fn connect(data: &Path, cluster: &ClusterChoice) -> anyhow::Result<ClusterConnection> {
     cluster
         .as_admin(cluster_file::local_admin(&data.join("metad"))?)
         .connect_for_status()
@@ -80,6 +84,14 @@ pub(crate) async fn run(
     }
     if arguments.dismiss_changes {
         return lost_changes::dismiss(&connection, arguments.apply).await;
+    }
+    if let Some(went_back) = WentBack::read(&data.join("metad")) {
+        return restored::take_over(arguments, cluster, &here, &went_back).await;
+    }
+    if arguments.state == Some(TakeoverState::Restored) {
+        bail!(
+            "`--state restored` is only for a machine of which `qsfs status` reports METAD_WENT_BACK"
+        );
     }
     let may_fall_back = arguments.state != Some(TakeoverState::Newest);
     let warning = match Machine::load(data)? {
@@ -222,7 +234,10 @@ fn is_settled(members: &[Member], main: &LocationName) -> bool {
             .all(|member| member.voter == (member.location == *main))
 }
 
-async fn wait_for_vote(connection: &ClusterConnection, here: &LocationName) -> anyhow::Result<()> {
+pub(crate) async fn wait_for_vote(
+    connection: &ClusterConnection,
+    here: &LocationName,
+) -> anyhow::Result<()> {
     let deadline = Instant::now() + WAIT_MAX;
     while !connection
         .members()

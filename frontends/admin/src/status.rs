@@ -3,13 +3,20 @@
 use crate::home_copy::HomeCopy;
 use crate::{ClusterConnection, message, units};
 use qsfs_proto::api::{Freshness, Member, MetadError};
+use qsfs_proto::client::{MetadClient, Timing};
 use qsfs_proto::internal::{ClockFault, probe_clock, two_clusters};
 use qsfs_proto::status::{
     Finding, FindingKind, QuorumStatus, ResilverStatus, RotStatus, SCHEMA_VERSION, Status,
     StatusVerdict, VolumeStatus,
 };
 use qsfs_proto::tls::{METAD_SERVER_NAME, client_config};
+use qsfs_zstor::id::ClientId;
+use qsfs_zstor::random::os_rng;
 use std::fmt::Write as _;
+use std::time::Duration;
+
+/// How long a single node has to answer while there is no leader.
+const NODE_DEADLINE: Duration = Duration::from_secs(2);
 
 /// A status, and its freshness if it was read without a quorum.
 pub struct StatusAnswer {
@@ -81,6 +88,7 @@ pub async fn fetch_with_copy(
         (None, 1) => format!("the only voter does not answer ({error})"),
         (None, voters) => format!("no majority of the {voters} voters answers ({error})"),
     };
+    let went_back = went_back_findings(connection, &members).await;
     let mut finding = no_quorum_finding(&cause, stale.and_then(|fresh| fresh.age_ms));
     let mut stopped = Vec::new();
     let mut findings = Vec::new();
@@ -97,7 +105,7 @@ pub async fn fetch_with_copy(
             stopped.join(", ")
         );
     }
-    if let Some(main) = main {
+    if let Some(main) = main.filter(|_| went_back.is_empty()) {
         let _ = write!(
             finding.text,
             ". If {main} stays off, run `qsfs takeover` at the other home"
@@ -121,7 +129,15 @@ pub async fn fetch_with_copy(
     if let Some(copy) = &copy {
         copy.correct(&mut status);
     }
+    if !went_back.is_empty() {
+        let cause = "the metadata has gone back in time, so no node leads";
+        finding = no_quorum_finding(cause, stale.and_then(|fresh| fresh.age_ms));
+    }
     findings.insert(0, finding);
+    findings.splice(..0, went_back);
+    status
+        .findings
+        .retain(|finding| !finding.is(FindingKind::MetadWentBack));
     findings.append(&mut status.findings);
     status.findings = findings;
     status.verdict = StatusVerdict::Critical;
@@ -129,6 +145,30 @@ pub async fn fetch_with_copy(
         StatusAnswer { status, stale },
         copy.filter(|copy| copy.main.is_some()),
     ))
+}
+
+/// Asks each voter whether it has gone back in time. Only that node knows it.
+async fn went_back_findings(connection: &ClusterConnection, members: &[Member]) -> Vec<Finding> {
+    let voters = members.iter().filter(|member| member.voter);
+    let asked = voters.map(|member| went_back_at(connection, &member.address));
+    let found = futures::future::join_all(asked).await;
+    found.into_iter().flatten().collect()
+}
+
+/// Returns the finding `METAD_WENT_BACK` of the node at this address, if it answers and has one.
+#[doc(hidden)]
+pub async fn went_back_at(connection: &ClusterConnection, address: &str) -> Option<Finding> {
+    let timing = Timing {
+        read: NODE_DEADLINE,
+        ..Timing::default()
+    };
+    let identity = connection.context().identity();
+    let id = ClientId::random(&mut os_rng());
+    let client = MetadClient::with_timing(vec![address.to_owned()], identity, id, timing).ok()?;
+    let findings = client.stale().status().await.ok()?.findings;
+    findings
+        .into_iter()
+        .find(|finding| finding.is(FindingKind::MetadWentBack))
 }
 
 /// Finds out for each of these silent nodes whether its clock is the reason.

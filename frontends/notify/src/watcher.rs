@@ -89,7 +89,7 @@ impl Watcher {
             tokio::time::sleep_until(paused_until.map_or(look_at, |end| end.min(look_at))).await;
             if Instant::now() >= look_at {
                 if let Err(error) = self.look_through(&mut connection).await {
-                    self.observe_no_status(&error);
+                    self.observe_no_status(&error).await;
                 }
                 look_at = Instant::now() + look_interval(self.after);
             }
@@ -116,7 +116,7 @@ impl Watcher {
         Ok(())
     }
 
-    fn observe_no_status(&mut self, error: &anyhow::Error) {
+    async fn observe_no_status(&mut self, error: &anyhow::Error) {
         let text = format!(
             "this node cannot read the status of the cluster: {}",
             message(error)
@@ -127,8 +127,14 @@ impl Watcher {
             StatusVerdict::Critical,
             text,
         );
+        let mut findings = Vec::new();
+        if let Ok(connection) = self.connect() {
+            findings
+                .extend(qsfs_admin::status::went_back_at(&connection, &self.node.advertise).await);
+        }
+        findings.push(finding);
         let outbox = &mut self.sender.outbox;
-        outbox.observe(&[finding], millis(self.after), now_ms());
+        outbox.observe(&findings, millis(self.after), now_ms());
         // The node that should have sent the other notices may be among the lost ones.
         if outbox.next().is_some() {
             outbox.take_over();

@@ -13,9 +13,11 @@ use qsfs_proto::ErrorKind;
 use qsfs_proto::api::LABEL_FILE;
 use qsfs_proto::clock::format_utc;
 use qsfs_proto::context::Context;
+use qsfs_proto::identity::Identity;
 use qsfs_proto::internal::Signatures;
 use qsfs_shards::{ShardClients, agent_client};
 use qsfs_volume::kit::RecoveryKit;
+use qsfs_zstor::key::VolumeKey;
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -37,7 +39,11 @@ pub(crate) struct LabelKeys {
 
 impl LabelKeys {
     pub(super) fn kits(&self) -> anyhow::Result<Vec<RecoveryKit>> {
-        self.kits
+        Self::load_kits(&self.kits)
+    }
+
+    pub(super) fn load_kits(paths: &[PathBuf]) -> anyhow::Result<Vec<RecoveryKit>> {
+        paths
             .iter()
             .map(|path| {
                 let kit = RecoveryKit::load(path)?;
@@ -85,7 +91,7 @@ impl LabelKeys {
         };
         let sealed = sources.read_labels(cluster).await?;
         let labels = sealed.iter().filter_map(open);
-        let Some(mut label) = labels.max_by_key(|label| label.time_ms) else {
+        let Some(label) = labels.max_by_key(|label| label.time_ms) else {
             let text = format!(
                 "the label of the cluster at {} does not open; give the current recovery kit of a volume with --kit, \
                  or --authority-key. If it is damaged, use another backend. {WITHOUT_LABEL}",
@@ -93,15 +99,21 @@ impl LabelKeys {
             );
             return Err(CommandError::new(ErrorKind::WrongKey, text).into());
         };
-        // A newer label may list further agents, which may have a still newer label.
-        loop {
-            let newest = label.newest(&label.backends()?).await?;
-            if newest.time_ms == label.time_ms {
-                self.check_authority(&label.state(), cluster).await?;
-                return Ok(label);
-            }
-            label = newest;
+        let label = newest_from(label).await?;
+        self.check_authority(&label.state(), cluster).await?;
+        Ok(label)
+    }
+}
+
+/// Asks the agents that a label lists for their labels, and returns the newest.
+async fn newest_from(mut label: ClusterLabel) -> anyhow::Result<ClusterLabel> {
+    // A newer label may list further agents, which may have a still newer label.
+    loop {
+        let newest = label.newest(&label.backends()?).await?;
+        if newest.time_ms == label.time_ms {
+            return Ok(label);
         }
+        label = newest;
     }
 }
 
@@ -128,10 +140,35 @@ impl Sources {
         Ok(Self { names, directories })
     }
 
+    fn labels_on_disks(&self) -> Vec<Vec<u8>> {
+        let on_disk = |found: &FoundBackend| fs::read(found.dir.join(LABEL_FILE)).ok();
+        self.directories.iter().filter_map(on_disk).collect()
+    }
+
+    /// Returns the newest label that the directories and these agents lead to, for a caller on a metadata node.
+    pub(super) async fn newest_label(
+        &self,
+        agents: &[String],
+        admin: &Identity,
+        key: &VolumeKey,
+    ) -> anyhow::Result<ClusterLabel> {
+        let ask = async |agent: &String| agent_client(agent, admin).ok()?.label().await.ok()?;
+        let answers = futures::future::join_all(agents.iter().map(ask)).await;
+        let mut sealed = self.labels_on_disks();
+        sealed.extend(answers.into_iter().flatten().map(Vec::from));
+        let labels = sealed
+            .iter()
+            .filter_map(|sealed| ClusterLabel::open(sealed, key));
+        let label = labels.max_by_key(|label| label.time_ms).context(
+            "no disk has a label of the cluster that this machine can open. Mount the data disks and start the agents. \
+             If the certificate authority was replaced since the image, follow \"Reinstall a machine\" in the manual",
+        )?;
+        newest_from(label).await
+    }
+
     /// Returns the encrypted labels of all sources. Fails only if there is none.
     async fn read_labels(&self, cluster: &ClusterChoice) -> anyhow::Result<Vec<Vec<u8>>> {
-        let on_disk = |found: &FoundBackend| fs::read(found.dir.join(LABEL_FILE)).ok();
-        let mut labels: Vec<_> = self.directories.iter().filter_map(on_disk).collect();
+        let mut labels = self.labels_on_disks();
         let mut first_error = None;
         for name in &self.names {
             match read_label(name, cluster).await {

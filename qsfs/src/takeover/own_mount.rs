@@ -121,7 +121,7 @@ async fn make_writer(client: &MetadClient, data: &Path, dir: &Path) -> anyhow::R
     bail!("the former writer may still be pushing, which `qsfs status` shows")
 }
 
-pub(super) async fn wait_for_mount(
+pub(crate) async fn wait_for_mount(
     connection: &ClusterConnection,
     data: &Path,
 ) -> anyhow::Result<()> {

@@ -1,0 +1,142 @@
+//! `qsfs recover machine`: gives a metadata node that has gone back in time the newest state of the data disks.
+//!
+//! It is `qsfs recover --from-backends` with the disks, the kits and the node that the machine has.
+
+use super::source::{LabelKeys, Sources};
+use super::{FinishedPlan, RecoveredState, prepare};
+use crate::machine::{DATA_DIR, StoppedMetad};
+use crate::output::print;
+use crate::takeover::{self, own_mount};
+use anyhow::{Context as _, bail};
+use clap::Args;
+use qsfs_admin::cluster_file::local_admin;
+use qsfs_admin::connection;
+use qsfs_admin::internal::ClusterChoice;
+use qsfs_admin::mount_users::entries;
+use qsfs_metad::internal::{WentBack, recover_from_file};
+use qsfs_metad::label::key_of;
+use qsfs_metad::node::datadir::DataDir;
+use qsfs_proto::context::Context;
+use qsfs_recovery::plan::Consent;
+use qsfs_volume::kit::RecoveryKit;
+use qsfs_volume::store::layout::StateDir;
+use std::path::{Path, PathBuf};
+
+#[derive(Debug, Args)]
+pub(crate) struct RecoverMachineArguments {
+    /// Data directory that was given to `qsfs init` or `qsfs join`, or that of the metadata node
+    #[arg(long, value_name = "DATA", default_value = DATA_DIR)]
+    data: PathBuf,
+    /// Recovery kits that this machine lacks, such as those of newer volumes and keys
+    #[arg(long = "kit", value_name = "FILE", num_args = 1..)]
+    kits: Vec<PathBuf>,
+    /// Data disks that this machine has got since its image was made
+    #[arg(long = "disk", value_name = "DIR", num_args = 1..)]
+    disks: Vec<String>,
+    /// Carry out the plan; without this option it is only printed
+    #[arg(long)]
+    apply: bool,
+    /// Carry out the plan even if it lists something as missing
+    #[arg(long, requires = "apply")]
+    accept_loss: bool,
+}
+
+pub(super) async fn run(
+    arguments: RecoverMachineArguments,
+    cluster: &ClusterChoice,
+) -> anyhow::Result<()> {
+    let given = std::path::absolute(&arguments.data)?;
+    let metad = match given.join("metad") {
+        inner if inner.exists() => inner,
+        _ => given,
+    };
+    // Only a node in this place belongs to a set-up that can stop and start it.
+    let machine = metad.parent().filter(|_| metad.ends_with("metad"));
+    let (node, _, authority) = DataDir::read(&metad)
+        .context("run `qsfs recover machine` as root, on the machine that was restored")?;
+    let Some(went_back) = WentBack::read(&metad) else {
+        bail!(
+            "the metadata node {} has not found that it has gone back in time, so there is nothing to recover; run \
+             this command where METAD_WENT_BACK in `qsfs status` says",
+            node.name
+        );
+    };
+    let admin = local_admin(&metad)?;
+    let mut kits = LabelKeys::load_kits(&arguments.kits)?;
+    kits.extend(saved_kits(&admin, cluster));
+    let own_disks = machine.map(own_disks).unwrap_or_default();
+    let sources = Sources::find(&[own_disks, arguments.disks].concat())?;
+    let key = key_of(&authority.key_pem().0);
+    let label = sources
+        .newest_label(&went_back.agents, admin.identity(), &key)
+        .await?;
+    if label.has_leader().await? {
+        bail!(
+            "the other metadata nodes have a leader, so the cluster has the newest state. To make this machine a part \
+             of it again, follow \"Add or replace a metadata node\" in the manual"
+        );
+    }
+    let consent = Consent {
+        apply: arguments.apply,
+        accept_loss: arguments.accept_loss,
+    };
+    let finished = FinishedPlan::make(&label, &sources, &kits, &metad, consent).await?;
+    let Some(recovered) = prepare(label, finished, &kits, consent)? else {
+        return Ok(());
+    };
+    replace_state(&metad, machine, &recovered).await?;
+    recovered.finish()?;
+    print(&format!(
+        "{} has the newest state of the disks\n",
+        node.name
+    ))?;
+    match machine {
+        Some(data) => {
+            let connection = takeover::connect(data, cluster)?;
+            takeover::wait_for_vote(&connection, &node.location).await?;
+            own_mount::wait_for_mount(&connection, data).await
+        }
+        None => print("start the metadata node again\n"),
+    }
+}
+
+async fn replace_state(
+    metad: &Path,
+    machine: Option<&Path>,
+    recovered: &RecoveredState,
+) -> anyhow::Result<()> {
+    let Some(data) = machine else {
+        return Ok(recover_from_file(metad, &recovered.file).await?);
+    };
+    let stopped = StoppedMetad::stop(data).await?;
+    let replaced = recover_from_file(metad, &recovered.file).await;
+    // The node also runs again if the recovery was refused.
+    let started = stopped.start().await;
+    replaced?;
+    started
+}
+
+/// The directories of the backends of this machine. A disk that is dead or not mounted is named by the plan.
+fn own_disks(data: &Path) -> Vec<String> {
+    let (backends, _) =
+        qsfs_agent::internal::configured_backends(&data.join("agent")).unwrap_or_default();
+    let dirs = backends.into_iter().map(|backend| backend.dir);
+    dirs.filter(|dir| dir.join(qsfs_agent::internal::MARKER_FILE).is_file())
+        .map(|dir| dir.to_string_lossy().into_owned())
+        .collect()
+}
+
+/// The kits that may write, among those that this user has saved or mounted.
+fn saved_kits(admin: &Context, cluster: &ClusterChoice) -> Vec<RecoveryKit> {
+    let own = Context::find(cluster.file()).ok();
+    let own = own.filter(|own| own.cluster() == admin.cluster());
+    let Ok(state_dir) = connection::state_dir(own.as_ref().unwrap_or(admin)) else {
+        return Vec::new();
+    };
+    let mounted = entries(&state_dir.join("mounts")).into_iter();
+    let paths = mounted.map(|dir| StateDir::new(dir).kit());
+    let paths = paths.chain(entries(&state_dir.join("kits")));
+    let kits = paths.filter_map(|path| RecoveryKit::load(&path).ok());
+    kits.filter(|kit| !kit.identity.peer().is_read_only())
+        .collect()
+}
