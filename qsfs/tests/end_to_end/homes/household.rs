@@ -3,6 +3,7 @@
 //! Tests judge a household by what its disks give, not by its records.
 
 use super::album::{Album, FoundPhotos};
+use super::image::{Image, advised_command, is_stopped};
 use super::machine::{INIT, Machine, Site, follow_advice, join};
 use nix::sys::signal::Signal;
 use qsfs_admin::cluster_file::local_admin;
@@ -177,6 +178,20 @@ impl Household {
         self.network.on(home, || machine.power_on());
     }
 
+    /// Cuts the power of a machine, restores an image, and starts it again. Its line stays as it is.
+    pub(super) fn restore(&mut self, home: LabHost, image: &Image) {
+        let machine = &mut self.machines[position(home)];
+        machine.power_off();
+        image.restore(machine);
+        self.network.on(home, || machine.power_on());
+    }
+
+    /// Waits until the main home says that it has gone back, and advises a command that begins with these words.
+    #[track_caller]
+    pub(super) fn wait_for_advice(&self, words: &str) -> String {
+        wait_for("the advice", || advised_command(&self.status()?.0, words))
+    }
+
     /// Restarts a machine after a power cut, and leaves its line as it is.
     pub(super) fn reboot(&mut self, home: LabHost) {
         // A node notes only after some seconds what is committed, and needs that note to start without a leader.
@@ -333,15 +348,4 @@ impl Household {
         let output = self.machine(Ams).run(&line);
         (album.read(target.path()), output.stdout + &output.stderr)
     }
-}
-
-/// Whether no thread of a process runs. A thread first completes its write to a disk, and only then obeys SIGSTOP.
-fn is_stopped(pid: i32) -> bool {
-    let threads = fs::read_dir(format!("/proc/{pid}/task"))
-        .into_iter()
-        .flatten()
-        .flatten();
-    threads
-        .filter_map(|thread| fs::read_to_string(thread.path().join("status")).ok())
-        .all(|status| status.contains("State:\tT") || status.contains("State:\tZ"))
 }

@@ -1,13 +1,14 @@
 //! Homes are switched off and return over slow lines, while photos are added and deleted.
 //!
 //! At random moments, the disks of all homes but one must give a whole state. That state is never older than the status
-//! has said, or than the state that these disks gave before. Two homes end with takeovers: one behind
-//! a cut link, after which no pushed photo may be forgotten, and one after the loss of the main home.
+//! has said, or than the state that these disks gave before. System disks and data disks are restored from images.
+//! Two homes end with takeovers: one behind a cut link, after which no pushed photo may be forgotten, and one after the loss of the main home.
 
 mod history;
 
 use super::album::Album;
 use super::household::{BEYOND_TIMERS, FrozenDisks, HomeLayout, Household};
+use super::image::{DATA_DISKS, Image, SYSTEM_DISK};
 use history::AlbumHistory;
 use qsfs_jepsen_tests::lab::LabHost::{self, Ams, Par};
 use qsfs_jepsen_tests::wait::{PATIENCE, holds};
@@ -187,6 +188,64 @@ impl HomesSoak {
         self.household.restore_line(home);
     }
 
+    /// Restores the system disk of a home from an image that lacks some pushes, and follows the advice.
+    fn restore_system_disk(&mut self, home: LabHost) {
+        let image = Image::take(self.household.machine(home), SYSTEM_DISK);
+        self.write_some();
+        println!("the system disk of {home:?} is restored");
+        self.has_compacted |= self.household.compacted_bytes() > 0;
+        self.household.restore(home, &image);
+        if home == Ams && self.household.homes().len() == 2 {
+            let command = self.household.wait_for_advice("takeover");
+            self.check_disks();
+            let line = format!("{command} --data @/data");
+            self.household.run(Par, &line).ok();
+            wait_for("one cluster", || self.household.is_one_cluster());
+            let hand_back = "takeover --data @/data --apply";
+            self.household.run(Ams, hand_back).ok();
+        }
+        wait_for("the writer", || {
+            holds(self.household.machine(Ams).is_writable(), "it cannot write")
+        });
+        assert_eq!(ALBUM.read(&self.household.mount()).complete, self.photos);
+        self.write(1);
+        self.heal();
+    }
+
+    /// Restores the data disks of a home from copies that lack some pushes. Their repair must not need a scrub.
+    fn restore_data_disks(&mut self, home: LabHost) {
+        let scrub_every = |household: &Household, interval: &str| {
+            let line = format!("metad settings --scrub-interval {interval}");
+            household.run(Ams, &line).ok();
+        };
+        scrub_every(&self.household, "7d");
+        let image = Image::take(self.household.machine(home), DATA_DISKS);
+        self.write_some();
+        println!("the data disks of {home:?} are restored");
+        self.has_compacted |= self.household.compacted_bytes() > 0;
+        self.household.power_off(home);
+        if home != Ams {
+            self.household.wait_for_backends(home, &["down", "lost"]);
+        }
+        image.restore(self.household.machine(home));
+        self.household.power_on(home, 100.0);
+        self.household.restore_line(home);
+        // The restore has used up the loss that the policy allows. Once the status promises another, it must hold.
+        wait_for("the repairs", || self.household.healed());
+        wait_for("the writer", || {
+            holds(self.household.machine(Ams).is_writable(), "it cannot write")
+        });
+        self.check();
+        scrub_every(&self.household, "15s");
+    }
+
+    fn write_some(&mut self) {
+        for _ in 0..self.rng.random_range(1..=6) {
+            self.write(2);
+        }
+        self.heal();
+    }
+
     /// Lets a large copy finish at home, and goes on with the photos while it is sent.
     fn large_copy(&mut self) {
         let mut film = vec![0; self.rng.random_range(10 << 20..14 << 20)];
@@ -333,6 +392,10 @@ fn soak(layout: HomeLayout) {
         soak.outage(home);
     }
     soak.heal();
+    for home in [Ams, *homes[1..].choose(&mut soak.rng).unwrap()] {
+        soak.restore_system_disk(home);
+        soak.restore_data_disks(home);
+    }
     wait_for("a compaction and a checkpoint", || {
         soak.write(4);
         soak.check();

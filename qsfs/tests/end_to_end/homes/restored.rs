@@ -1,0 +1,349 @@
+//! System disks and data disks that are restored from earlier copies.
+
+use super::album::Album;
+use super::household::{HomeLayout, Household};
+use super::image::{ALL_DISKS, DATA_DISKS, Image, SYSTEM_DISK, advised_command};
+use super::machine::{INIT, Machine, Site};
+use qsfs_jepsen_tests::lab::LabHost::{Ams, Par, Syd};
+use qsfs_jepsen_tests::wait::holds;
+use qsfs_jepsen_tests::{wait_for, wait_for_success};
+use qsfs_proto::status::{FindingKind, StatusVerdict};
+use std::collections::BTreeSet;
+use std::fs;
+use std::ops::Range;
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::Path;
+
+const ALBUM: Album = Album {
+    photo_bytes: 64 << 10,
+};
+
+fn add(mount: &Path, photos: Range<u64>) {
+    photos.for_each(|number| ALBUM.add(mount, number));
+}
+
+#[track_caller]
+fn assert_photos(dir: &Path, photos: Range<u64>) {
+    assert_eq!(ALBUM.read(dir).complete, BTreeSet::from_iter(photos));
+}
+
+fn wait_until_writable(machine: &Machine) {
+    wait_for("the writer", || holds(machine.is_writable(), "read-only"));
+}
+
+fn push(machine: &Machine, photos: Range<u64>) {
+    add(&machine.mount(), photos);
+    wait_for_success("a push", || machine.run("sync @-mount"));
+}
+
+fn restore(machine: &mut Machine, image: &Image) {
+    machine.power_off();
+    image.restore(machine);
+    machine.power_on();
+}
+
+fn wait_for_recovery_advice(machine: &Machine) -> String {
+    wait_for("the advice", || {
+        advised_command(&machine.qsfs.status()?, "recover machine")
+    })
+}
+
+/// Returns the main home and an image from before its last push. It has the photos up to 4, and the image up to 2.
+fn only_home(site: &Site) -> (Machine, Image) {
+    let mut nas = site.machine("nas");
+    let program = site.base().join("notify");
+    fs::write(&program, "#!/bin/sh\ncat >>\"$0.out\"\n").unwrap();
+    fs::set_permissions(&program, fs::Permissions::from_mode(0o755)).unwrap();
+    nas.variables = vec![
+        ("QSFS_NOTIFY_COMMAND", program.to_str().unwrap().to_owned()),
+        ("QSFS_NOTIFY_AFTER", "1s".to_owned()),
+    ];
+    nas.set_up_server(&format!("{INIT} --retain 30d"));
+    push(&nas, 0..2);
+    let image = Image::take(&nas, SYSTEM_DISK);
+    push(&nas, 2..4);
+    (nas, image)
+}
+
+fn assert_no_panic(household: &Household) {
+    for home in household.homes() {
+        let log = household.machine(*home).dir().with_extension("log");
+        assert!(!fs::read_to_string(log).unwrap().contains("panicked"));
+    }
+}
+
+/// The volume was as in the image, the status was ok, and scrubs would have deleted the newer shards.
+#[test]
+fn an_only_home_stops_and_one_command_brings_snapshots_and_states_back() {
+    let Some(site) = Site::new() else { return };
+    let (mut nas, image) = only_home(&site);
+    nas.run("snapshot create photos four").ok();
+    push(&nas, 4..6);
+    let labels = |nas: &Machine| fs::read(nas.dir().join("a/qsfs/qsfs-label")).unwrap();
+    // The second round also has the start of the first recovery on the disks.
+    for last in [6, 7] {
+        nas.power_off();
+        let label = labels(&nas);
+        image.restore(&nas);
+        nas.power_on();
+        let command = wait_for_recovery_advice(&nas);
+        wait_for("the notification", || {
+            let sent = fs::read_to_string(site.base().join("notify.out")).unwrap_or_default();
+            holds(sent.contains("qsfs recover machine"), sent)
+        });
+        assert!(!nas.is_writable());
+        assert!(labels(&nas) == label, "the newer label was replaced");
+        nas.run("takeover --data @/data --apply")
+            .fails_naming(&["recover machine", "--state restored"]);
+        println!("{}", nas.run(&command).ok().stdout);
+        assert_photos(&nas.mount(), 0..last);
+        assert_photos(&nas.mount().join(".snapshots/four"), 0..4);
+        push(&nas, last..last + 1);
+        nas.qsfs.wait_status("a good status", |status| {
+            status.verdict == StatusVerdict::Ok
+        });
+    }
+    let history = nas.run("history photos").ok().stdout;
+    fs::create_dir(nas.dir().join("first")).unwrap();
+    nas.run("mount photos%1 @/first --kit ~/photos.kit --state-dir @/state")
+        .ok();
+    let first = ALBUM.read(&nas.dir().join("first")).complete;
+    nas.run("umount @/first").ok();
+    assert!(first.len() <= 2, "{first:?}\n{history}");
+    nas.run("fsck photos --kit ~/photos.kit --read-data").ok();
+    nas.run("recover machine --data @/data --apply")
+        .fails_naming(&["nothing to recover"]);
+}
+
+/// The image lacks only the last push, as after a system disk has lost its last writes.
+#[test]
+fn a_late_disk_stops_the_home_and_the_owner_may_keep_the_older_state() {
+    let Some(site) = Site::new() else { return };
+    let (mut nas, image) = only_home(&site);
+    nas.power_off();
+    image.restore(&nas);
+    let move_disks = |from: &str, to: &str| {
+        for disk in DATA_DISKS {
+            let disk = site.base().join("nas").join(disk);
+            fs::rename(disk.join(from), disk.join(to)).unwrap();
+        }
+    };
+    move_disks("qsfs", "unmounted");
+    nas.power_on();
+    nas.qsfs.wait_for_leader();
+    move_disks("unmounted", "qsfs");
+    wait_for_recovery_advice(&nas);
+    // The node remembers the objection, even if no witness answers at its next start.
+    nas.power_off();
+    move_disks("qsfs", "unmounted");
+    nas.power_on();
+    wait_for_recovery_advice(&nas);
+    move_disks("unmounted", "qsfs");
+
+    nas.run("takeover --data @/data --state restored --apply")
+        .ok();
+    assert_photos(&nas.mount(), 0..2);
+    nas.qsfs.wait_status("the stranded photos", |status| {
+        let mut findings = status.findings.iter();
+        findings.any(|finding| finding.is(FindingKind::DataStranded))
+    });
+    wait_for_success("the export", || {
+        nas.run("cache export --kit ~/photos.kit --to @/rescued")
+    });
+    let epochs = fs::read_dir(nas.dir().join("rescued")).unwrap();
+    let rescued = epochs.flat_map(|dir| ALBUM.read(&dir.unwrap().path()).complete);
+    assert_eq!(Vec::from_iter(rescued), [2, 3]);
+}
+
+#[test]
+fn neither_a_restart_nor_a_dead_disk_nor_an_invented_position_stops_a_home() {
+    let Some(site) = Site::new() else { return };
+    let (mut nas, _) = only_home(&site);
+    // All disks go back together, which is a restore that the owner wants.
+    let image = Image::take(&nas, ALL_DISKS);
+    push(&nas, 4..6);
+    restore(&mut nas, &image);
+    wait_until_writable(&nas);
+    assert_photos(&nas.mount(), 0..4);
+
+    nas.shut_down();
+    let file = nas.dir().join("a/qsfs/qsfs-position");
+    let position = fs::read_to_string(&file).unwrap();
+    fs::write(&file, position.replacen(" 0 ", " 0 9", 1)).unwrap();
+    fs::remove_dir_all(nas.dir().join("b/qsfs")).unwrap();
+    nas.power_on();
+    wait_until_writable(&nas);
+    add(&nas.mount(), 4..6);
+    wait_for_success("a push", || nas.run("sync @-mount --allow-degraded"));
+}
+
+/// The second home followed the older state, or panicked.
+#[test]
+fn the_second_home_keeps_its_copy_and_takes_over_from_a_restored_main_home() {
+    let Some(mut household) = Household::start(HomeLayout::Two) else {
+        return;
+    };
+    add(&household.mount(), 0..2);
+    household.push();
+    let image = Image::take(household.machine(Ams), SYSTEM_DISK);
+    add(&household.mount(), 2..4);
+    household.run(Ams, "snapshot create photos four").ok();
+    household.push();
+    household.restore(Ams, &image);
+    let command = household.wait_for_advice("takeover");
+    assert!(!household.machine(Ams).is_writable());
+    household.run(Par, &format!("{command} --data @/data")).ok();
+    let winner = household.machine(Par).mount();
+    assert_photos(&winner, 0..4);
+    assert_photos(&winner.join(".snapshots/four"), 0..4);
+    wait_for("one cluster", || household.is_one_cluster());
+    wait_for("a good status", || {
+        let (status, json) = household.status()?;
+        holds(status.verdict == StatusVerdict::Ok, json)
+    });
+    household.run(Ams, "takeover --data @/data --apply").ok();
+    assert_photos(&household.mount(), 0..4);
+    assert_no_panic(&household);
+}
+
+/// A takeover would only strand the photos that the second home has missed.
+#[test]
+fn the_disks_give_the_newest_state_if_the_second_home_was_off() {
+    let Some(mut household) = Household::start(HomeLayout::Two) else {
+        return;
+    };
+    let image = Image::take(household.machine(Ams), SYSTEM_DISK);
+    add(&household.mount(), 0..2);
+    household.push();
+    household.power_off(Par);
+    household.wait_for_backends(Par, &["down", "lost"]);
+    add(&household.mount(), 2..4);
+    household.push();
+    household.restore(Ams, &image);
+    household.power_on(Par, 100.0);
+    wait_for("the second home", || household.head_at(Par).ok_or("off"));
+    let command = household.wait_for_advice("recover machine");
+    println!("{}", household.run(Ams, &command).ok().stdout);
+    assert_photos(&household.mount(), 0..4);
+    wait_for("the second home to follow", || {
+        holds(
+            household.head_at(Par) == household.head_at(Ams),
+            "it differs",
+        )
+    });
+    wait_for("the repairs", || household.healed());
+    assert_no_panic(&household);
+}
+
+/// The image is from a stopped machine, so both histories continue with the same term and indexes.
+#[test]
+fn a_home_that_went_on_without_its_witnesses_stops_and_loses_no_push() {
+    let Some(mut household) = Household::start(HomeLayout::TwoWithOneKit) else {
+        return;
+    };
+    add(&household.mount(), 0..2);
+    household.push();
+    household.power_off(Ams);
+    let image = Image::take(household.machine(Ams), ALL_DISKS);
+    household.power_on(Ams, 100.0);
+    wait_until_writable(household.machine(Ams));
+    wait_for("the repairs", || household.healed());
+    add(&household.mount(), 2..4);
+    household.push();
+    let head = household.head_at(Ams);
+    wait_for("the copy", || holds(household.head_at(Par) == head, "old"));
+
+    household.network.unplug(Par);
+    household.restore(Ams, &image);
+    wait_until_writable(household.machine(Ams));
+    for photo in 10..30 {
+        ALBUM.add(&household.mount(), photo);
+        household.push();
+    }
+    household.restore_line(Par);
+    let command = household.wait_for_advice("takeover");
+    assert_eq!(household.head_at(Par), head);
+    household.run(Par, &format!("{command} --data @/data")).ok();
+    wait_for("the stranded photos", || {
+        let findings = household.status()?.0.findings;
+        let is_named = findings.iter().any(|it| it.is(FindingKind::DataStranded));
+        holds(is_named, format!("{findings:?}"))
+    });
+    wait_for("the newer photos", || {
+        household.machine(Ams).wait_until_mounted();
+        let found = ALBUM.read(&household.mount()).complete;
+        holds(found == BTreeSet::from_iter(0..4), format!("{found:?}"))
+    });
+    wait_for_success("the export", || {
+        household.run(Ams, "cache export --kit ~/photos.kit --to @/rescued")
+    });
+    let epochs = fs::read_dir(household.machine(Ams).dir().join("rescued")).unwrap();
+    let rescued = epochs.flat_map(|dir| ALBUM.read(&dir.unwrap().path()).complete);
+    assert_eq!(BTreeSet::from_iter(rescued), BTreeSet::from_iter(10..30));
+    assert_no_panic(&household);
+}
+
+/// With a node that had been off, the restored one made a majority that lacked the newer photos.
+#[test]
+fn one_of_three_voters_needs_no_command_and_elects_no_older_log() {
+    let Some(mut household) = Household::start(HomeLayout::Three) else {
+        return;
+    };
+    add(&household.mount(), 0..2);
+    household.push();
+    let image = Image::take(household.machine(Ams), SYSTEM_DISK);
+    add(&household.mount(), 2..4);
+    household.push();
+    household.restore(Ams, &image);
+    wait_until_writable(household.machine(Ams));
+    assert_photos(&household.mount(), 0..4);
+    wait_for("the repairs", || household.healed());
+
+    let image = Image::take(household.machine(Ams), SYSTEM_DISK);
+    household.power_off(Syd);
+    add(&household.mount(), 4..6);
+    household.push();
+    household.power_off(Par);
+    household.restore(Ams, &image);
+    household.power_on(Syd, 100.0);
+    household.wait_for_advice("recover machine");
+    household.power_on(Par, 100.0);
+    wait_until_writable(household.machine(Ams));
+    assert_photos(&household.mount(), 0..6);
+    wait_for("the repairs", || household.healed());
+    assert_no_panic(&household);
+}
+
+/// The status promised the loss of a location until the next scrub, although the second home lacked the newer photos.
+#[test]
+fn old_copies_of_data_disks_are_repaired_without_a_scrub() {
+    let Some(mut household) = Household::start(HomeLayout::Two) else {
+        return;
+    };
+    household
+        .run(Ams, "metad settings --scrub-interval 7d")
+        .ok();
+    for (disks, photos) in [(ALL_DISKS, 0..2), (DATA_DISKS, 2..4)] {
+        household.run(Ams, "scrub start").ok();
+        wait_for("a scrub", || {
+            let backends = household.status()?.0.backends;
+            let is_done = backends.iter().all(|one| one.last_scrub.is_some());
+            holds(is_done, "it runs")
+        });
+        let image = Image::take(household.machine(Par), disks);
+        let before = household.status().unwrap().0.rot.repaired;
+        add(&household.mount(), photos.clone());
+        household.push();
+        household.restore(Par, &image);
+        wait_for("the repairs", || {
+            household.healed()?;
+            holds(household.status()?.0.rot.repaired > before, "none began")
+        });
+        let (found, printed) = household.extract(&household.freeze(), Ams, &ALBUM, "");
+        assert_eq!(
+            found.complete,
+            BTreeSet::from_iter(0..photos.end),
+            "{printed}"
+        );
+    }
+}
