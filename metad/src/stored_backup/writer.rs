@@ -500,7 +500,14 @@ impl BackupWriter {
             })?;
             sized.filter(|_| backend.intent == Intent::Serve)
         };
-        backends.iter().filter_map(candidate).collect()
+        let all = Vec::from_iter(backends.iter().filter_map(candidate));
+        // The backup must not need a location that no volume needs.
+        let used = self.memory.with_term(|term| term.index.locations_in_use());
+        let own = used.unwrap_or_default().select(&all);
+        match own.iter().any(|one| one.disk != own[0].disk) {
+            true => own,
+            false => all,
+        }
     }
 }
 
