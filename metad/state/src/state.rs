@@ -431,6 +431,7 @@ fn run<K: Kv>(
             locations::note(state, *volume)?;
             Ok(Reply::Applied(Applied::Done))
         }
+        Command::AllowLastBackend => Ok(records::allow_last_backend(state)),
         Command::Group(_) => Err(MetadError::Invalid("a group within a group".into()).into()),
     }
 }

@@ -235,6 +235,8 @@ async fn fitting_geometry(
     let fitting = || match backends.candidates(&(silent | full)).len() {
         // A single backend gets a whole stripe only if metad, too, counts the silent ones as down or lost.
         1 if backends.only_one_left(full).is_none() => wanted,
+        // If the others are full, the last backend takes two copies under any policy.
+        1 if !full.is_empty() => Geometry::new(1, 1).unwrap_or(wanted),
         up => narrowed_geometry(wanted, up),
     };
     if fitting() != wanted {

@@ -487,10 +487,11 @@ impl Attempt<'_> {
         full: &BTreeSet<BackendId>,
         unfit: &BTreeSet<BackendId>,
     ) -> Option<Placement> {
-        let data = self.upload.conditions.policy.geometry.data();
+        // A backend that is down may return, but a full one gets room only from deletions that wait for this push.
+        let may_be_alone = self.upload.conditions.policy.geometry.data() == 1 || !full.is_empty();
         let last = self.route.backends.only_one_left(full)?;
         let state = if full.is_empty() { "is up" } else { "has room" };
-        ((data, self.upload.geometry().total()) == (1, 2) && !unfit.contains(&last)).then(|| {
+        (may_be_alone && self.upload.geometry().total() == 2 && !unfit.contains(&last)).then(|| {
             Placement {
                 backends: vec![last; 2],
                 full_policy: false,

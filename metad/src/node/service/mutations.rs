@@ -249,6 +249,7 @@ impl Service {
         self.check_retirement(&mutation).await?;
         self.check_drain(&mutation)?;
         self.allow_several_shards_on_a_disk(&mutation).await?;
+        self.allow_last_backend(&mutation).await?;
         if let Mutation::SetMemberAddress { address, .. } = &mutation {
             super::join::check_address(address)?;
         }
@@ -347,6 +348,19 @@ impl Service {
             let command = Command::SetSharedDisks(BTreeMap::new());
             self.consensus.wait_for_level(&command).await;
             self.consensus.propose_internal(command).await?;
+        }
+        Ok(())
+    }
+
+    /// Lets a stripe lie on the last backend with room, as soon as all nodes would accept that.
+    async fn allow_last_backend(&self, mutation: &Mutation) -> Result<(), CallError> {
+        if self.read(|state| state.needs_last_backend(mutation))? {
+            self.consensus
+                .wait_for_level(&Command::AllowLastBackend)
+                .await;
+            self.consensus
+                .propose_internal(Command::AllowLastBackend)
+                .await?;
         }
         Ok(())
     }

@@ -36,6 +36,7 @@ pub use crate::compat::command::*;
 /// The losing side of a takeover hands its choices over.
 /// Level 16: terms have ids, and the stores on each backend are counted.
 /// A volume whose policy names no location stays at its own locations.
+/// Under any policy, writers can push to the last backend that has room.
 pub const FEATURE_LEVEL: u32 = 16;
 
 /// A command with its time and its request, as proposed to the log.
@@ -162,6 +163,9 @@ pub enum Command {
     /// Stores where a volume whose policy names no location is now, so that it stays there.
     #[doc(hidden)]
     NoteLocations(VolumeId),
+    /// From the first such entry on, a 1+1 stripe may lie on one backend under any policy.
+    #[doc(hidden)]
+    AllowLastBackend,
 }
 
 impl Command {
@@ -175,6 +179,7 @@ impl Command {
             Self::Mutation(Mutation::ControlRepairs(RepairChange::SetAbsence { .. })) => 9,
             Self::NoteLocations(_) | Self::Mutation(Mutation::SetLocations { .. }) => 16,
             Self::SetTimeBack(_) => 10,
+            Self::AllowLastBackend => 16,
             Self::BeginTerm { .. } => 16,
             Self::Mutation(Mutation::AcceptLoss { .. } | Mutation::ReportUnrecorded { .. }) => 15,
             Self::Mutation(Mutation::RecoverVolume { .. } | Mutation::SetOffsiteWithin { .. }) => {

@@ -8,6 +8,7 @@
 //! A released record that a retained state needs stays here, so that it is scrubbed and repaired like all others.
 //! [`retention`] knows which records belong to the present, and which to earlier states.
 
+use super::command::Reply;
 use super::kv::{Kv, KvError, MemoryKv, Pair, RowKey, after, prefix_end};
 use super::push_log::{self, PushEntry};
 use super::row::{Key, Table, array_at, decode, number_at};
@@ -184,7 +185,8 @@ fn check_record<K: Kv>(
             }
         }
     }
-    let may_be_alone = volume.policy.geometry.data() == 1 && placement::is_on_last_backend(record);
+    let may_be_alone =
+        placement::is_on_last_backend(record) && state.may_use_last_backend(volume)?;
     if !may_be_alone && !placement::survives_one_backend(record) {
         return Err(MetadError::PolicyUnmet(format!(
             "datafile {name} would not survive the loss of one backend"
@@ -192,6 +194,39 @@ fn check_record<K: Kv>(
         .into());
     }
     Ok(())
+}
+
+fn last_backend_key() -> RowKey {
+    super::settings::single("last-backend")
+}
+
+pub(super) fn allow_last_backend<K: Kv>(state: &mut State<K>) -> Reply {
+    state.put_row(last_backend_key(), &true);
+    Reply::Applied(Applied::Done)
+}
+
+impl<K: Kv> State<K> {
+    /// Whether both shards of a 1+1 stripe of this volume may lie on one backend. Nodes before 0.11.0 allow that only
+    /// if the policy has one data shard.
+    fn may_use_last_backend(&self, volume: &Volume) -> Result<bool, KvError> {
+        Ok(volume.policy.geometry.data() == 1 || self.row(&last_backend_key())? == Some(true))
+    }
+
+    /// Whether this mutation is refused unless `Command::AllowLastBackend` comes first.
+    #[doc(hidden)]
+    pub fn needs_last_backend(&self, mutation: &Mutation) -> Result<bool, KvError> {
+        match mutation {
+            Mutation::CommitDatafiles {
+                volume, records, ..
+            }
+            | Mutation::AbandonStripes {
+                volume, records, ..
+            } if records.iter().any(placement::is_on_last_backend) => self
+                .volume(*volume)?
+                .map_or(Ok(false), |volume| Ok(!self.may_use_last_backend(&volume)?)),
+            _ => Ok(false),
+        }
+    }
 }
 
 fn check_head<K: Kv>(
