@@ -276,6 +276,8 @@ struct PendingDeletions {
     /// Number of the answer from metad. It grows with each answer.
     answer: u64,
     bytes: BTreeMap<BackendId, u64>,
+    /// Whether an agent delays deletions, so that its bytes are not listed.
+    is_any_delayed: bool,
 }
 
 /// Without a measurement, the capacity is the best guess.
@@ -286,14 +288,16 @@ fn free_bytes(estimates: &BTreeMap<BackendId, FreeSpaceEstimate>, backend: &Back
     estimate.unwrap_or(backend.capacity_bytes)
 }
 
-/// The room for contents on a backend, once `freed_bytes` are deleted there.
+/// The room for a stream on a backend, once `freed_bytes` are deleted there.
 fn room_bytes(
     estimates: &BTreeMap<BackendId, FreeSpaceEstimate>,
     backend: &Backend,
     freed_bytes: u64,
+    stream: Stream,
 ) -> u64 {
     let reserve_bytes = estimates
         .get(&backend.id)
+        .filter(|_| stream == Stream::Data)
         .map_or(0, |estimate| estimate.names_reserve_bytes);
     let free_bytes = free_bytes(estimates, backend).saturating_add(freed_bytes);
     free_bytes
@@ -395,6 +399,7 @@ impl Backends {
             deleting.answer += 1;
             let bytes = facts.iter().map(|one| (one.backend, one.deleting_bytes));
             deleting.bytes = bytes.collect();
+            deleting.is_any_delayed = facts.iter().any(|one| one.delete_delay_ms > 0);
         }
         {
             let mut free_space = self.free_space.write();
@@ -403,6 +408,7 @@ impl Backends {
                 let age = facts.age_ms.map(Duration::from_millis);
                 let free_space = free_space.entry(facts.backend).or_default();
                 free_space.update(facts.free_bytes, age, asked);
+                free_space.names_reserve_bytes = facts.names_reserve_bytes;
             }
             free_space.retain(|id, _| ids.contains(id));
         }
@@ -695,10 +701,7 @@ impl Backends {
             .filter(|backend| backend.verdict == Verdict::Up && backend.intent == Intent::Serve)
             .filter(|backend| !without.contains(&backend.id))
             .map(|backend| {
-                let bytes = match stream {
-                    Stream::Data => room_bytes(&free_space, backend, 0),
-                    Stream::Meta => free_bytes(&free_space, backend),
-                };
+                let bytes = room_bytes(&free_space, backend, 0, stream);
                 backend.sized(self.disk_of(backend.id), bytes)
             })
             .collect()
@@ -724,6 +727,11 @@ impl Backends {
             );
         }
         full
+    }
+
+    /// Whether an agent delays deletions, so that more room may return than [`Self::returning_room`] says.
+    pub(crate) fn delays_deletions(&self) -> bool {
+        self.deleting.read().is_any_delayed
     }
 
     /// Returns the only backend in service that is up or suspect, if all others are `full`, or metad counts them as down
@@ -801,7 +809,12 @@ impl Backends {
     /// Returns how much plaintext fits at this geometry, according to the newest known free space. Counts all backends
     /// that are neither lost nor being retired, reachable or not. Returns `None` while no backend is known.
     pub fn plain_room(&self, geometry: Geometry) -> Option<VolumeSpace> {
-        self.plain_room_after(geometry, &BTreeMap::new())
+        self.plain_room_after(geometry, &BTreeMap::new(), Stream::Data)
+    }
+
+    /// Like [`Self::plain_room`], including the reserve for names.
+    pub(crate) fn plain_room_with_reserve(&self, geometry: Geometry) -> Option<VolumeSpace> {
+        self.plain_room_after(geometry, &BTreeMap::new(), Stream::Meta)
     }
 
     /// Returns the space for plaintext at this geometry that becomes free when all pending deletions are done. Also
@@ -810,7 +823,7 @@ impl Backends {
     pub fn returning_room(&self, geometry: Geometry) -> (u64, u64) {
         let deleting = self.deleting.read();
         let left = |freed: &BTreeMap<BackendId, u64>| {
-            let room = self.plain_room_after(geometry, freed);
+            let room = self.plain_room_after(geometry, freed, Stream::Data);
             room.map_or(0, |room| room.left_bytes)
         };
         let returning = left(&deleting.bytes).saturating_sub(left(&BTreeMap::new()));
@@ -822,6 +835,7 @@ impl Backends {
         &self,
         geometry: Geometry,
         freed: &BTreeMap<BackendId, u64>,
+        stream: Stream,
     ) -> Option<VolumeSpace> {
         let free_space = self.free_space.read();
         let known = self.known.read();
@@ -833,7 +847,7 @@ impl Backends {
         for backend in staying {
             let freed_bytes = freed.get(&backend.id).copied().unwrap_or(0);
             total.push(backend.capacity_bytes);
-            free.push(room_bytes(&free_space, backend, freed_bytes));
+            free.push(room_bytes(&free_space, backend, freed_bytes, stream));
         }
         let geometry = narrowed_geometry(geometry, total.len());
         let plain = |bytes: &[u64]| {
@@ -855,7 +869,7 @@ impl Backends {
             let freed = deleting.bytes.get(&backend.id).copied().unwrap_or(0);
             backend.sized(
                 self.disk_of(backend.id),
-                room_bytes(&free_space, backend, freed),
+                room_bytes(&free_space, backend, freed, Stream::Data),
             )
         })
     }

@@ -132,7 +132,7 @@ pub struct Compaction {
     filesystem: Arc<FileSystem>,
     local: Arc<LocalStore>,
     committed: Arc<CommittedData>,
-    volume_store: Arc<VolumeStore>,
+    pub(crate) volume_store: Arc<VolumeStore>,
     runtime: Handle,
     /// Held during a compaction, because two compactions at once would share `copying_after`.
     running: Mutex<()>,

@@ -22,6 +22,29 @@ const DATAFILE_BYTES_MIN: u64 = 1 << 20;
 const LOW_PART: u64 = 8;
 /// The volume is nearly full if less than `1 / NEARLY_FULL_PART` of it is free.
 const NEARLY_FULL_PART: u64 = 32;
+/// A write that waits for space is repeated more often than this.
+const WAITING_FOR: Duration = Duration::from_secs(3);
+
+/// The last write that was refused although room can be made, until it is accepted or given up.
+#[derive(Debug, Default)]
+pub(crate) struct WaitingWrite(Mutex<Option<(Instant, u64)>>);
+
+impl WaitingWrite {
+    pub(crate) fn note_refused(&self, bytes: u64) {
+        *self.0.lock() = Some((Instant::now(), bytes));
+    }
+
+    pub(crate) fn note_admitted(&self, bytes: u64) {
+        self.0
+            .lock()
+            .take_if(|(_, waiting_bytes)| *waiting_bytes <= bytes);
+    }
+
+    pub(crate) fn bytes(&self) -> Option<u64> {
+        let (at, bytes) = (*self.0.lock())?;
+        (at.elapsed() < WAITING_FOR).then_some(bytes)
+    }
+}
 
 #[derive(Debug, Clone, Copy)]
 struct RemainingSpace {

@@ -5,7 +5,7 @@ use crate::cache::Cache;
 use crate::cache::read_cache::ReadCache;
 use crate::fetch::{FetchUnit, Fetcher};
 use crate::push::committed_data::{CommittedData, DatafileSize};
-use crate::space_check::{SpaceCheck, SpaceClaim, VolumeSpace, reserve_bytes, scale};
+use crate::space_check::{SpaceCheck, SpaceClaim, VolumeSpace, WaitingWrite, reserve_bytes, scale};
 use crate::store::LocalStore;
 use crate::tail::progress::TailProgress;
 use bytes::Bytes;
@@ -52,6 +52,7 @@ pub struct VolumeStore {
     contents: OnceLock<VolumeContents>,
     runtime: Handle,
     space_check: SpaceCheck,
+    waiting_write: WaitingWrite,
     dead_since: Mutex<DeadBytes>,
     pub(crate) tail: Arc<TailProgress>,
 }
@@ -136,6 +137,7 @@ impl VolumeStore {
             contents: OnceLock::new(),
             runtime,
             space_check: SpaceCheck::default(),
+            waiting_write: WaitingWrite::default(),
             dead_since: Mutex::default(),
             tail: Arc::default(),
         }
@@ -264,9 +266,16 @@ impl VolumeStore {
             true => reserve / RETAINED_JOURNAL_PART,
             false => reserve / JOURNAL_PART,
         };
+        // The reserve for names may have grown into that of a full volume, which only compaction can empty. So copies
+        // borrow from it, unless retention still holds what earlier copies have replaced.
+        let borrowed = self
+            .backends
+            .plain_room_with_reserve(self.geometry())
+            .filter(|_| self.held_bytes() == 0);
         CopyRoom {
             left_bytes: known
                 .left_bytes
+                .max(borrowed.map_or(0, |all| all.left_bytes.min(reserve)))
                 .saturating_sub(unpushed_bytes + journal_bytes),
             reserve_bytes: reserve,
         }
@@ -384,15 +393,37 @@ impl VolumeStore {
         self.check_held_quota(bytes)?;
         let left = || self.space().map(|room| room.left_bytes);
         match self.space_check.admit(bytes, left) {
-            true => Ok(()),
-            false => Err(self.refuse_write()),
+            true => {
+                self.waiting_write.note_admitted(bytes);
+                Ok(())
+            }
+            false => Err(self.refuse_write(bytes)),
+        }
+    }
+
+    /// Returns the room that the backends must have before a waiting write or a blocked push can go on, or 0. metad
+    /// deletes needed copies only for this.
+    pub(crate) fn wanted_bytes(&self, is_push_blocked: bool) -> u64 {
+        let unpushed_bytes = self.local.unpushed_bytes();
+        let datafile_bytes = self.local.settings().datafile_bytes;
+        let waiting = self.waiting_write.bytes();
+        match waiting.and_then(|bytes| Some((bytes, self.backends.plain_room(self.geometry())?))) {
+            Some((bytes, room)) => {
+                bytes.saturating_add(unpushed_bytes + room.reserve_bytes(datafile_bytes))
+            }
+            None if is_push_blocked => unpushed_bytes.min(datafile_bytes),
+            None => 0,
         }
     }
 
     /// Returns the error for a write that the backends have no space for, and asks for space if any can be freed.
-    fn refuse_write(&self) -> StoreError {
-        if self.returning_bytes() > reserve_bytes(self.file_bytes()) {
+    fn refuse_write(&self, bytes: u64) -> StoreError {
+        let returns = self.returning_bytes() > reserve_bytes(self.file_bytes());
+        if returns || self.backends.delays_deletions() {
+            self.waiting_write.note_refused(bytes);
             self.local.ask_for_room();
+        }
+        if returns {
             return StoreError::SpaceReturns(SPACE_RETURNS);
         }
         StoreError::VolumeFull(match self.is_retained() {

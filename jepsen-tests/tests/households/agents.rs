@@ -87,6 +87,13 @@ impl Household {
         };
         let before = truth(self);
         let free = self.free_bytes();
+        let disk = self.disks.all[&place.backend];
+        // A nearly full disk does not keep a shard only to save its upload.
+        if disk.free_bytes()
+            < disk.capacity_bytes / 50 + 2 * crate::writer::DATAFILE_BYTES + crate::GIB
+        {
+            self.homes[disk.home].returned_with.remove(&record.salt);
+        }
         self.disks.delete(record, place.shard, place.backend);
         self.count(Count::Deletions, 1);
         let after = truth(self);

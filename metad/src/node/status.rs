@@ -359,7 +359,7 @@ fn leader_view(
     }
     let eta_s = (pending_shards * shard_bytes).checked_div(bytes_per_s);
     LeaderView {
-        facts: term.facts.backends.clone(),
+        facts: facts_with_reserves(term),
         writers: term.writers.clone(),
         mount_certificates: (term.processes.values())
             .filter(|process| process.role == "mount")
@@ -401,6 +401,16 @@ fn leader_view(
         leader_since_ms: Some(term.facts.leader_since_ms),
         counting: !term.index.is_complete(),
     }
+}
+
+fn facts_with_reserves(term: &LeaderTerm) -> BTreeMap<BackendId, BackendFacts> {
+    let mut all = term.facts.backends.clone();
+    for backend in term.index.backends() {
+        if let Some(facts) = all.get_mut(&backend.id) {
+            facts.names_reserve_bytes = term.index.names_reserve_bytes(backend);
+        }
+    }
+    all
 }
 
 fn unreached(facts: &Facts) -> Vec<UnreachableAgent> {

@@ -26,6 +26,8 @@ use tokio_util::sync::CancellationToken;
 
 /// Time between two refreshes of what is known of the backends. The cache is checked at the same interval.
 const REFRESH_EVERY: Duration = Duration::from_secs(10);
+/// While a write waits for room on the backends, their free space is requested again after this time.
+const WAITING_REFRESH_AFTER: Duration = Duration::from_secs(1);
 /// The age at which an idle mount refreshes its list of backends. This applies only while the backends have plenty of
 /// room.
 const IDLE_REFRESH_AFTER: Duration = Duration::from_secs(25);
@@ -75,7 +77,7 @@ enum MountJob {
 enum FollowUp {
     /// Wake the push queue, so that it checks the store for work.
     NotifyPusher,
-    /// Renew the lease now, so that `qsfs status` shows the trouble at once.
+    /// Renew the lease now, so that metad learns of the trouble at once.
     Report,
     Run(MountJob),
 }
@@ -99,7 +101,12 @@ impl JobSchedule {
             MountEvent::Store(StoreEvent::Failed) => vec![NotifyPusher, Report],
             MountEvent::Store(StoreEvent::Resumed) => vec![NotifyPusher],
             MountEvent::Store(StoreEvent::SpaceWanted) => {
-                vec![Run(MountJob::MakeRoom), Run(MountJob::Compact)]
+                vec![
+                    Run(MountJob::MakeRoom),
+                    Run(MountJob::Compact),
+                    Run(MountJob::Refresh),
+                    Report,
+                ]
             }
             MountEvent::Store(StoreEvent::Sealed) => {
                 vec![
@@ -163,6 +170,9 @@ impl EventLoop {
         let TransferContext {
             backends, store, ..
         } = &self.context;
+        if self.mount.compaction.volume_store.wanted_bytes(false) > 0 {
+            return WAITING_REFRESH_AFTER;
+        }
         // A writer with unpushed changes must learn soon that a member of its tail has failed.
         let is_idle = !store.backlog().status().moving && store.at_risk().bytes == 0;
         match is_idle && !backends.is_short_of_room(self.context.policy().geometry) {

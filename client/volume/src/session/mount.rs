@@ -238,7 +238,11 @@ impl Mount {
             disk_full: self.cache.full().unwrap_or_default(),
             snapshot_bytes: self.namespace().snapshot_bytes(),
             is_nearly_full: self.compaction.is_nearly_full(),
-            wanted_bytes: None,
+            wanted_bytes: Some(
+                self.compaction
+                    .volume_store
+                    .wanted_bytes(blocked().is_some()),
+            ),
             slowdown: store
                 .backlog()
                 .slowdown()

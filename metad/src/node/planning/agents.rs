@@ -311,6 +311,11 @@ pub(crate) fn backend_facts(term: &LeaderTerm, now_ms: u64) -> Vec<BackendFacts>
             0 => term.deleting.on(facts.backend),
             _ => 0,
         },
+        names_reserve_bytes: term
+            .index
+            .sites()
+            .backend(facts.backend)
+            .map_or(0, |backend| term.index.names_reserve_bytes(backend)),
         // Only the status needs these names, and mounts ask often.
         disks: match term.index.sites().disk_of(facts.backend) {
             own if own == facts.backend => Vec::new(),

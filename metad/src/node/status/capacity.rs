@@ -44,7 +44,12 @@ impl<'a> ClusterCapacity<'a> {
             let unused = backend.capacity_bytes.saturating_sub(load.bytes);
             (
                 backend.id,
-                reported.map_or(unused, |facts| facts.free_bytes.min(unused)),
+                reported.map_or(unused, |facts| {
+                    facts
+                        .free_bytes
+                        .min(unused)
+                        .saturating_sub(facts.names_reserve_bytes)
+                }),
             )
         };
         Self {

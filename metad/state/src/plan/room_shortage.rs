@@ -42,6 +42,8 @@ const PORTION_BYTES: u64 = 256 << 20;
 pub(super) struct WantedRoom {
     /// Plaintext, including what is not pushed yet and the writer's own reserve.
     bytes: u64,
+    /// Whether the writer is too old to say what it needs. Any room that can be made may then help it.
+    is_guessed: bool,
     until_ms: u64,
 }
 
@@ -52,33 +54,39 @@ pub fn note_writer_report(
     report: &ClientReport,
     now_ms: u64,
 ) -> bool {
-    let (bytes, for_ms) = match index.volume(id) {
-        Some(volume) if report.is_nearly_full || report.push_blocked().is_some() => {
-            let capacity_bytes = index.backends().fold(0_u64, |sum, backend| {
-                sum.saturating_add(backend.capacity_bytes)
-            });
-            let reserve_bytes = OLD_WRITER_RESERVE_BYTES + 2 * volume.settings.datafile_bytes;
-            let bytes = reserve_bytes.min(capacity_bytes / 16);
-            (
-                bytes.saturating_add(report.at_risk_bytes),
-                OLD_WRITER_WANTED_MS,
-            )
-        }
-        _ => (0, 0),
-    };
-    want(index, id, bytes, now_ms + for_ms);
-    bytes > 0
+    let is_short = report.is_nearly_full || report.push_blocked().is_some();
+    if let Some(volume) = index
+        .volume(id)
+        .filter(|_| is_short && report.wanted_bytes.is_none())
+    {
+        let capacity_bytes = index.backends().fold(0_u64, |sum, backend| {
+            sum.saturating_add(backend.capacity_bytes)
+        });
+        let reserve_bytes = OLD_WRITER_RESERVE_BYTES + 2 * volume.settings.datafile_bytes;
+        let wanted = WantedRoom {
+            bytes: reserve_bytes
+                .min(capacity_bytes / 16)
+                .saturating_add(report.at_risk_bytes),
+            is_guessed: true,
+            until_ms: now_ms + OLD_WRITER_WANTED_MS,
+        };
+        index.wanted.insert(id, wanted);
+    } else {
+        note_wanted_room(index, id, report.wanted_bytes.unwrap_or(0), now_ms);
+    }
+    index.wanted.contains_key(&id)
 }
 
 /// Notes that the writer of a volume waits until the backends have room for these bytes. With 0, it no longer waits.
 pub fn note_wanted_room(index: &mut Index, id: VolumeId, bytes: u64, now_ms: u64) {
-    want(index, id, bytes, now_ms + WANTED_MS);
-}
-
-fn want(index: &mut Index, id: VolumeId, bytes: u64, until_ms: u64) {
+    let wanted = WantedRoom {
+        bytes,
+        is_guessed: false,
+        until_ms: now_ms + WANTED_MS,
+    };
     match bytes {
         0 => index.wanted.remove(&id),
-        _ => index.wanted.insert(id, WantedRoom { bytes, until_ms }),
+        _ => index.wanted.insert(id, wanted),
     };
 }
 
@@ -222,17 +230,27 @@ impl<'a> RoomOnBackends<'a> {
     }
 
     /// Computes the room as the writer does when it accepts or refuses a write.
-    fn for_write(&self, volume: &Volume, wanted_bytes: u64) -> BTreeMap<BackendId, Portion> {
+    fn for_write(&self, volume: &Volume, mut wanted_bytes: u64) -> BTreeMap<BackendId, Portion> {
         let most = CopyNeed::LastResort;
-        self.fewest(most, |giving| {
+        let room_bytes = |giving: &BTreeSet<BackendId>| {
             let free = Vec::from_iter(self.usable(volume).map(|one| {
                 one.free_bytes(giving, most)
                     .saturating_sub(self.index.names_reserve_bytes(one.backend))
             }));
             let geometry = narrowed_geometry(volume.policy.geometry, free.len());
             capacity_per_shard(&free, geometry).saturating_mul(geometry.data() as u64)
-                >= wanted_bytes
-        })
+        };
+        if self
+            .index
+            .wanted
+            .get(&volume.id)
+            .is_some_and(|wanted| wanted.is_guessed)
+        {
+            wanted_bytes = wanted_bytes.min(room_bytes(
+                &self.backends.iter().map(|one| one.backend.id).collect(),
+            ));
+        }
+        self.fewest(most, |giving| room_bytes(giving) >= wanted_bytes)
     }
 
     fn for_repair<K: Kv>(
