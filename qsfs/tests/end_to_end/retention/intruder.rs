@@ -293,7 +293,7 @@ impl Target {
         let (arguments, verdict): (&[&[u8]], _) = match command {
             C::Set | C::SetX => (&[key, junk], Verdict::Refused),
             C::Del => (&[key], Verdict::Refused),
-            C::Flush | C::Stop | C::Mirror | C::Master | C::NsJump | C::Label | C::Positions => {
+            C::Flush | C::Stop | C::Mirror | C::Master | C::NsJump | C::Label => {
                 (&[], Verdict::Refused)
             }
             C::NsNew => (&[b"intruder"], Verdict::Refused),
@@ -321,6 +321,7 @@ impl Target {
             | C::ScanX
             | C::RScan
             | C::NsList
+            | C::Positions
             | C::DbSize
             | C::Hooks
             | C::Asterisk

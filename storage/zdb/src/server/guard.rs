@@ -17,7 +17,7 @@ pub enum Access<'a> {
     Harmless,
     /// It reads the values of these keys, or facts about them.
     Read(&'a [Bytes]),
-    /// It lists keys, versions or namespaces.
+    /// It lists keys, versions, namespaces or the positions on the disks.
     List,
     /// It sets this key.
     Set(&'a [u8]),
@@ -30,7 +30,7 @@ pub enum Access<'a> {
         /// The encoded request.
         request: &'a [u8],
     },
-    /// It reads the label of the cluster, or the positions on the disks.
+    /// It reads the label of the cluster.
     ReadLabel,
     /// It replaces the label of the cluster.
     WriteLabel,
@@ -67,7 +67,6 @@ impl<'a> Access<'a> {
             },
             ZdbCommand::Label if arguments.is_empty() => Self::ReadLabel,
             ZdbCommand::Label => Self::WriteLabel,
-            ZdbCommand::Positions => Self::ReadLabel,
             ZdbCommand::Ping
             | ZdbCommand::Hello
             | ZdbCommand::Time
@@ -84,6 +83,7 @@ impl<'a> Access<'a> {
             | ZdbCommand::KeyCur
             | ZdbCommand::History
             | ZdbCommand::NsList
+            | ZdbCommand::Positions
             | ZdbCommand::DbSize => Self::List,
             ZdbCommand::SetX
             | ZdbCommand::NsNew
