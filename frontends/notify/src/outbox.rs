@@ -199,7 +199,10 @@ impl Outbox {
             );
         }
         // Without a quorum, the nodes cannot know which of them reaches the destination.
-        let is_own = notice.name == FindingKind::NoQuorum.name();
+        let is_own = matches!(
+            notice.name.parse(),
+            Ok(FindingKind::NoQuorum | FindingKind::MetadWentBack)
+        );
         self.waiting.push(Waiting {
             notice,
             queued_ms: now_ms,
@@ -357,6 +360,16 @@ mod tests {
             outbox.next().map(|notice| &*notice.name),
             Some("UNUSUAL_CHANGE")
         );
+        assert_eq!(deliver(&mut outbox), [Began]);
+    }
+
+    #[test]
+    fn a_node_that_has_gone_back_says_so_also_after_the_loss_of_the_quorum_was_sent() {
+        let mut outbox = Outbox::default();
+        outbox.observe(&[warning(NoQuorum)], 0, 0);
+        assert_eq!(deliver(&mut outbox), [Began]);
+        let findings = [warning(FindingKind::MetadWentBack), warning(NoQuorum)];
+        outbox.observe(&findings, 0, 1);
         assert_eq!(deliver(&mut outbox), [Began]);
     }
 
