@@ -336,7 +336,7 @@ impl Datafile {
         }
     }
 
-    /// From now on keep the [parity](crate::page_parity) of this file in a side file. It is a precaution, so a failure is only logged.
+    /// From now on keep the [parity](crate::page_parity) of this file in a side file. A failure is only logged.
     #[doc(hidden)]
     pub fn keep_parity(&self, media: &dyn Media, side: &Path) {
         self.reader().keep_parity(media, side);

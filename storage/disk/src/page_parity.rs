@@ -78,7 +78,7 @@ impl PageParity {
         self.bytes
     }
 
-    /// Covers further bytes. `known_sum` may give the CRC-32 that a page has with these bytes, which saves computing it.
+    /// Covers further bytes. `known_sum` may give the CRC-32 that a page has with these bytes.
     pub fn append(&mut self, mut data: &[u8], known_sum: &dyn Fn(u64) -> Option<u32>) {
         while !data.is_empty() {
             let page = self.bytes / PAGE;
