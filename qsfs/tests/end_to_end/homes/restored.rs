@@ -274,12 +274,17 @@ fn a_home_that_went_on_without_its_witnesses_stops_and_loses_no_push() {
         let found = ALBUM.read(&household.mount()).complete;
         holds(found == BTreeSet::from_iter(0..4), format!("{found:?}"))
     });
-    wait_for_success("the export", || {
-        household.run(Ams, "cache export --kit ~/photos.kit --to @/rescued")
+    let target = household.machine(Ams).dir().join("rescued");
+    wait_for("the export", || {
+        drop(fs::remove_dir_all(&target));
+        let output = household.run(Ams, "cache export --kit ~/photos.kit --to @/rescued");
+        println!("{}: {}{}", output.code, output.stdout, output.stderr);
+        holds(output.code == 0, &output.stderr)?;
+        let epochs = fs::read_dir(&target).unwrap();
+        let rescued = epochs.flat_map(|dir| ALBUM.read(&dir.unwrap().path()).complete);
+        let rescued = BTreeSet::from_iter(rescued);
+        holds(rescued == (10..30).collect(), format!("{rescued:?}"))
     });
-    let epochs = fs::read_dir(household.machine(Ams).dir().join("rescued")).unwrap();
-    let rescued = epochs.flat_map(|dir| ALBUM.read(&dir.unwrap().path()).complete);
-    assert_eq!(BTreeSet::from_iter(rescued), BTreeSet::from_iter(10..30));
     assert_no_panic(&household);
 }
 
