@@ -319,11 +319,38 @@ fn next_step<K: Kv>(
     {
         return Ok(NextStep::TargetBusy);
     }
+    if let Ok((shard, to)) = chosen
+        && is_upload
+        && record.shards[shard as usize].backend != to
+        && !has_unused_room(state, index, record, to, load)?
+    {
+        return Ok(NextStep::TargetBusy);
+    }
     Ok(match chosen {
         Ok((_, to)) if !accepts_more_rebuilds(load, to, limits) => NextStep::TargetBusy,
         Ok((shard, to)) => NextStep::Rebuild(shard, to),
         Err(reason) => NextStep::Blocked(reason),
     })
+}
+
+/// Whether a shard fits beside those that records and running jobs have on a backend. Its report shows these only some
+/// seconds later, and until then further repairs would take the reserve for names.
+fn has_unused_room<K: Kv>(
+    state: &State<K>,
+    index: &Index,
+    record: &EncodingRecord,
+    to: BackendId,
+    load: &BTreeMap<BackendId, usize>,
+) -> Result<bool, KvError> {
+    let Some(backend) = index.sites().backend(to) else {
+        return Ok(false);
+    };
+    let unused_bytes = backend
+        .capacity_bytes
+        .saturating_sub(state.backend_load(to)?.bytes);
+    let shards = load.get(&to).copied().unwrap_or(0) as u64 + 1;
+    Ok(room_for(index, record, backend, unused_bytes)
+        >= shards * placement::stored_shard_bytes(record))
 }
 
 /// Whether the rebuild of a record should avoid a backend. A single error counts only after the rebuild has failed,

@@ -350,6 +350,17 @@ fn a_full_home_keeps_only_the_names_of_the_safe_state_and_of_the_present() {
     assert!(!world.reports_lost_copy());
 }
 
+/// Quick repairs filled a home to its last byte, because the report of its free space was some seconds old.
+#[test]
+fn repairs_leave_the_reserve_for_names_before_a_report_shows_their_shards() {
+    let mut world = World::new();
+    world.commit_large(1, 99 * PERCENT, &AT_BOTH);
+    world.commit_large(2, 99 * PERCENT, &[2, 6, 4, 8]);
+    world.commit_large(3, 2 * PERCENT, &ONLY_AT_LOC1);
+    world.skip(0);
+    assert_eq!(world.places(3), ONLY_AT_LOC1);
+}
+
 /// Repairs of contents took the last room of a home, and its next checkpoint found none.
 #[test]
 fn only_names_are_repaired_into_a_reserve_that_grows_with_the_checkpoint() {
