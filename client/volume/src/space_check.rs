@@ -34,7 +34,7 @@ impl WaitingWrite {
         *self.0.lock() = Some((Instant::now(), bytes));
     }
 
-    pub(crate) fn note_admitted(&self, bytes: u64) {
+    pub(crate) fn note_ended(&self, bytes: u64) {
         self.0
             .lock()
             .take_if(|(_, waiting_bytes)| *waiting_bytes <= bytes);

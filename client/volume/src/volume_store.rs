@@ -394,7 +394,7 @@ impl VolumeStore {
         let left = || self.space().map(|room| room.left_bytes);
         match self.space_check.admit(bytes, left) {
             true => {
-                self.waiting_write.note_admitted(bytes);
+                self.waiting_write.note_ended(bytes);
                 Ok(())
             }
             false => Err(self.refuse_write(bytes)),
@@ -422,6 +422,8 @@ impl VolumeStore {
         if returns || self.backends.delays_deletions() {
             self.waiting_write.note_refused(bytes);
             self.local.ask_for_room();
+        } else {
+            self.waiting_write.note_ended(bytes);
         }
         if returns {
             return StoreError::SpaceReturns(SPACE_RETURNS);

@@ -1,4 +1,4 @@
-//! The extra parity of journals never holds up a push.
+//! Journals get the room that they need, and neither their extra parity nor a full disk holds up a push.
 
 use super::*;
 use qsfs_proto::api::BackendFacts;
@@ -32,4 +32,76 @@ async fn a_journal_is_pushed_at_full_policy_whether_or_not_its_extra_copies_fit(
         cluster.check_stored();
         session.stop().await;
     }
+}
+
+async fn report_free(
+    cluster: &FakeCluster,
+    session: &Session,
+    facts: impl Fn(u64) -> BackendFacts,
+) {
+    let of = |id| BackendFacts {
+        backend: BackendId(id),
+        healthy: true,
+        ..facts(id)
+    };
+    cluster.0.lock().facts = (1..=4).map(of).collect();
+    let backends = &session.context.backends;
+    backends.refresh(Duration::ZERO).await.unwrap();
+}
+
+/// Contents took the room that the next checkpoint needed, which then blocked all pushes.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn contents_leave_the_reserve_for_names_and_a_waiting_write_is_reported() {
+    const GIB: u64 = 1 << 30;
+    let cluster = FakeCluster::new("1+1", 1, 1);
+    let temp = tempfile::tempdir().unwrap();
+    let session = begin(&cluster, temp.path()).await;
+    let store = &session.mount.compaction.volume_store;
+    // The bytes that are kept for names, those that wait for deletion, and whether a write fits or waits.
+    for (reserve, deleting, fits, waits) in [
+        (4, 0, false, false),
+        (4, 8, false, true),
+        (1, 8, true, false),
+    ] {
+        report_free(&cluster, &session, |_| BackendFacts {
+            free_bytes: 4 * GIB,
+            names_reserve_bytes: reserve * GIB,
+            deleting_bytes: deleting * GIB,
+            ..BackendFacts::default()
+        })
+        .await;
+        assert_eq!(store.admit(GIB).is_ok(), fits);
+        assert!(
+            store.copy_bytes_max() > 0,
+            "compaction can empty a full volume"
+        );
+        assert_eq!(
+            session.mount.client_report().wanted_bytes > Some(GIB),
+            waits
+        );
+    }
+    session.stop().await;
+}
+
+/// Contents that were acknowledged before other programs filled a disk blocked the journals of all later deletions.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn acknowledged_contents_are_pushed_to_the_last_backend_with_room() {
+    let cluster = FakeCluster::new("1+1", 1, 1);
+    let temp = tempfile::tempdir().unwrap();
+    let session = begin(&cluster, temp.path()).await;
+    write(&session, "acknowledged", &contents(1, 100_000));
+    cluster.set_trouble(&[1, 2, 3], Some(Trouble::Full));
+    report_free(&cluster, &session, |id| BackendFacts {
+        free_bytes: if id == 4 { 1 << 40 } else { 0 },
+        ..BackendFacts::default()
+    })
+    .await;
+    let space = session.mount.compaction.volume_store.space();
+    assert_eq!(space.unwrap().left_bytes, 0, "no new contents are accepted");
+    session.sync(soon(), true, &|_| {}).await.unwrap();
+    let records = cluster.metad().records.clone();
+    assert!(records.values().any(|record| record.plain_bytes >= 100_000));
+    assert!(records.contains_key(&cluster.volume_now().head.datafile));
+    assert_eq!(session.mount.client_report().at_risk_bytes, 0);
+    session.stop().await;
 }
