@@ -144,8 +144,10 @@ pub(super) fn begin<K: Kv>(state: &mut State<K>, volumes: &[Volume]) -> Result<(
             remove_stripes(state, volume.id, search.copy_ms)?;
             state.delete(forks[0].key());
         }
+        // A node that has gone back in time may have granted a lease since, which the losing side knows nothing of.
+        let head = state.record(volume.id, volume.head.datafile)?;
         let fork = Fork {
-            former_epoch: volume.epoch,
+            former_epoch: head.map_or(volume.epoch, |head| head.epoch.min(volume.epoch)),
             head: volume.head,
             ..Fork::new(volume.id, &search)
         };

@@ -13,10 +13,16 @@ fn whole(datafile: u64, stream: Stream) -> EncodingRecord {
 
 /// Both sides have the datafile 9 and the journal 10. The backends of the winner are searched.
 fn taken_over() -> MemoryCluster {
+    taken_over_after(|_| {})
+}
+
+/// The same, if the winner has done more since that journal.
+fn taken_over_after(more: impl FnOnce(&mut MemoryCluster)) -> MemoryCluster {
     let mut cluster = MemoryCluster::new();
     let epoch = cluster.acquire(1, false).unwrap();
     let common = vec![whole(9, Stream::Data), whole(10, Stream::Meta)];
     cluster.mutate(commit(epoch, common, head(10, 10))).unwrap();
+    more(&mut cluster);
     let mut state = State::new(&cluster.kv);
     let survivor = state.members().unwrap().remove(0);
     state.take_over(TAKEOVER.0, 0, survivor).unwrap();
@@ -73,6 +79,13 @@ fn deletions(cluster: &MemoryCluster) -> usize {
         .tombstones_due(BackendId(1), 100)
         .unwrap()
         .len()
+}
+
+#[test]
+fn a_lease_that_a_restored_node_has_granted_hides_no_lost_push() {
+    let mut cluster = taken_over_after(|cluster| _ = cluster.acquire(2, true).unwrap());
+    search(&mut cluster, 1, &[whole(12, Stream::Meta)]);
+    assert_eq!(stranded(&cluster), [12]);
 }
 
 #[test]
