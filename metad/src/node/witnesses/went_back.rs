@@ -144,9 +144,15 @@ pub(super) fn finding(
             silent.join(" and ")
         ),
     };
+    // A takeover and a recovery find only the pushes that continue their own state.
+    let since = match objection.is_final {
+        true => ". If files were written here after the restore, copy them out of the mount first",
+        false => "",
+    };
     let text = format!(
         "the metadata on {name} has gone back in time, as after the restore of its system disk: {} knows changes of \
-         {} that it lacks. Nothing is written or deleted. To bring the newest state back, run {command}{first}",
+         {} that it lacks. Nothing is written or deleted. To bring the newest state back, run {command}{first}\
+         {since}",
         objection.witness,
         format_utc(objection.seen.time_ms),
     );
