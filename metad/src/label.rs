@@ -14,7 +14,7 @@ use crate::state_machine::{StateMachineError, snapshot};
 use futures::future::join_all;
 use qsfs_disk::atomic_file::{self, FileMode};
 use qsfs_disk::media::DiskMedia;
-use qsfs_proto::api::{Backend, Head, Intent, Role, Secret, Volume};
+use qsfs_proto::api::{Backend, Head, Intent, Role, Secret, TailSegment, Volume};
 use qsfs_proto::ca::CertificateAuthority;
 use qsfs_proto::internal::IN_MEMORY_LIFE;
 use qsfs_shards::{ShardClients, ShardsError};
@@ -194,6 +194,23 @@ impl ClusterLabel {
         for (volume, datafiles) in counts {
             state.set_unrecorded(*volume, *datafiles);
         }
+        self.apply_changes(state);
+    }
+
+    /// Gives a volume the segments of its tail that are on the disks, so that its next writer applies them.
+    #[doc(hidden)]
+    pub fn set_found_tail(
+        &mut self,
+        volume: VolumeId,
+        segments: Vec<TailSegment>,
+    ) -> Result<(), LabelError> {
+        let mut state = self.state();
+        state.set_found_tail(volume, segments)?;
+        self.apply_changes(state);
+        Ok(())
+    }
+
+    fn apply_changes(&mut self, state: State<MemoryKv>) {
         for (key, value) in state.into_changes().0 {
             self.rows.retain(|(other, _)| other[..] != key[..]);
             self.rows.extend(value.map(|value| (key.to_vec(), value)));

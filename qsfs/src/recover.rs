@@ -291,9 +291,10 @@ async fn make_plan(
         let mut planned = planner.add(volume, &mut plan).await?;
         unread.update(backends, clients)?;
         let may_be_hidden = plan.allow_for_unread(&unread.all(), volume.policy, &mut planned);
-        planned
-            .notes
-            .extend(tail_note(volume, &planned, directories, kits));
+        if !state.has_found_tail(volume.id)? {
+            let note = tail_note(volume, &planned, directories, kits);
+            planned.notes.extend(note);
+        }
         print(&describe(volume, &planned, may_be_hidden))?;
     }
     for volume in deleted {

@@ -7,7 +7,9 @@ pub use crate::disks::mirror::listed::ListedState;
 pub use crate::disks::mirror::set::MirrorSet;
 pub use crate::disks::remark::StateRemark;
 pub use crate::disks::state::{LabelFacts, WantedState};
-pub use crate::disks::volume::{DiskVolume, EndangeredFiles, VolumeDisks, newest_tail_ms};
+pub use crate::disks::volume::{
+    DiskVolume, EndangeredFiles, VolumeDisks, newest_tail, newest_tail_ms,
+};
 pub use crate::disks::{BackendFiles, DiskError};
 pub use crate::extract::finish::CopiedFiles;
 pub use crate::extract::plan::list_path;

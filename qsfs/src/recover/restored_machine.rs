@@ -4,6 +4,7 @@
 
 use super::source::{LabelKeys, Sources};
 use super::{FinishedPlan, RecoveredState, prepare};
+use crate::disks::find::FoundBackend;
 use crate::machine::{DATA_DIR, StoppedMetad};
 use crate::output::print;
 use crate::takeover::{self, own_mount};
@@ -14,9 +15,10 @@ use qsfs_admin::connection;
 use qsfs_admin::internal::ClusterChoice;
 use qsfs_admin::mount_users::entries;
 use qsfs_metad::internal::{WentBack, recover_from_file};
-use qsfs_metad::label::key_of;
+use qsfs_metad::label::{ClusterLabel, key_of};
 use qsfs_metad::node::datadir::DataDir;
 use qsfs_proto::context::Context;
+use qsfs_recovery::internal::newest_tail;
 use qsfs_recovery::plan::Consent;
 use qsfs_volume::kit::RecoveryKit;
 use qsfs_volume::store::layout::StateDir;
@@ -67,7 +69,7 @@ pub(super) async fn run(
     let own_disks = machine.map(own_disks).unwrap_or_default();
     let sources = Sources::find(&[own_disks, arguments.disks].concat())?;
     let key = key_of(&authority.key_pem().0);
-    let label = sources
+    let mut label = sources
         .newest_label(&went_back.agents, admin.identity(), &key)
         .await?;
     if label.has_leader().await? {
@@ -76,6 +78,7 @@ pub(super) async fn run(
              of it again, follow \"Add or replace a metadata node\" in the manual"
         );
     }
+    add_tails(&mut label, &sources)?;
     let consent = Consent {
         apply: arguments.apply,
         accept_loss: arguments.accept_loss,
@@ -98,6 +101,20 @@ pub(super) async fn run(
         }
         None => print("start the metadata node again\n"),
     }
+}
+
+/// Lists the tails on the disks in the label, whose own lists are outdated. A mount refuses a tail of another history.
+fn add_tails(label: &mut ClusterLabel, sources: &Sources) -> anyhow::Result<()> {
+    let backends = label.backends()?;
+    let with_id = |found: &FoundBackend| {
+        let backend = backends.iter().find(|backend| found.is(backend))?;
+        Some((backend.id, found.files()))
+    };
+    let disks: Vec<_> = sources.directories.iter().filter_map(with_id).collect();
+    for volume in label.state().volumes()? {
+        label.set_found_tail(volume.id, newest_tail(&disks, &volume))?;
+    }
+    Ok(())
 }
 
 async fn replace_state(

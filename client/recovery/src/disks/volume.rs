@@ -16,12 +16,13 @@ use crate::salvage::meta_file::{UnusableMeta, time_ms};
 use qsfs_disk::media::{DiskMedia, Media};
 use qsfs_fs::filesystem::{Caller, FileSystem, FileSystemOptions};
 use qsfs_fs::namespace::{Namespace, NamespaceError, Operation, Owner};
+use qsfs_proto::api::{SEGMENTS_MAX, TailSegment, Volume};
 use qsfs_tail::internal::StoredTailFile;
 use qsfs_volume::error::MountError;
 use qsfs_volume::kit::RecoveryKit;
 use qsfs_volume::recover::replay::{MetaDatafile, load_checkpoint, visit};
 use qsfs_volume::store::append::KIND_RECORD;
-use qsfs_zstor::id::{DatafileId, Epoch, VolumeId};
+use qsfs_zstor::id::{BackendId, DatafileId, Epoch, VolumeId};
 use qsfs_zstor::key::VolumeKey;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
@@ -515,6 +516,29 @@ impl DiskVolume {
         found.paths = namespace.paths(&named)?.into_keys().collect();
         Ok(found)
     }
+}
+
+/// Returns the segments of the newest writer of a volume that these backends hold, unless that writer is older than
+/// the volume's epoch. Its segments begin at a head, so they have all changes that were not pushed. Blocks.
+pub fn newest_tail(backends: &[(BackendId, BackendFiles)], volume: &Volume) -> Vec<TailSegment> {
+    let mut found = BTreeMap::<_, BTreeSet<_>>::new();
+    for (backend, files) in backends {
+        for file in StoredTailFile::open_all(&files.tails, volume.id).unwrap_or_default() {
+            found.entry(file.segment).or_default().insert(*backend);
+        }
+    }
+    let epochs = found.keys().map(|id| id.epoch);
+    let newest = epochs.fold(volume.epoch, Epoch::max);
+    found.retain(|id, _| id.epoch == newest);
+    let surplus = found.len().saturating_sub(SEGMENTS_MAX);
+    let segment = |(id, members)| TailSegment {
+        id,
+        members: Vec::from_iter(members),
+        required: false,
+        acknowledged: None,
+        last_sequence: None,
+    };
+    found.into_iter().skip(surplus).map(segment).collect()
 }
 
 /// Returns the time of the newest operation in the tails that these backends hold of a volume, in ms since the Unix

@@ -91,6 +91,12 @@ impl<K: Kv> State<K> {
                     kept.push((volume.id, tail));
                 }
             }
+        } else {
+            for volume in self.volumes()? {
+                if self.has_found_tail(volume.id)? {
+                    kept.push((volume.id, self.tail(volume.id)?));
+                }
+            }
         }
         let volumes = self.kept_volumes()?;
         self.restart_cluster(now_s, drawn, |id: MetadId| MemberRow { id, ..survivor })?;

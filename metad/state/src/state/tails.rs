@@ -4,7 +4,9 @@ use super::kv::{Kv, KvError, RowKey};
 use super::row::{Key, Table};
 use super::{ApplyCommandError, State};
 use qsfs_types::api::SnapshotRequest;
-use qsfs_types::api::{Applied, MetadError, SEGMENTS_MAX, TailLog, Volume, VolumeTail};
+use qsfs_types::api::{
+    Applied, MetadError, SEGMENTS_MAX, TailLog, TailSegment, Volume, VolumeTail,
+};
 use qsfs_zstor::id::{BackendId, Epoch, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -88,6 +90,31 @@ impl<K: Kv> State<K> {
             }
         }
         Ok(held)
+    }
+
+    /// Gives a volume the segments that a recovery has found on the disks. No writer has listed them.
+    #[doc(hidden)]
+    pub fn set_found_tail(
+        &mut self,
+        id: VolumeId,
+        segments: Vec<TailSegment>,
+    ) -> Result<(), KvError> {
+        let mut tail = self.tail(id)?;
+        tail.log = TailLog {
+            epoch: segments.last().map_or(tail.log.epoch, |last| last.id.epoch),
+            version: 0,
+            writer: None,
+            segments,
+        };
+        self.put_row(key(id), &tail);
+        Ok(())
+    }
+
+    /// Whether the tail of a volume is one of [`Self::set_found_tail`]. A takeover keeps it for the next writer.
+    #[doc(hidden)]
+    pub fn has_found_tail(&self, id: VolumeId) -> Result<bool, KvError> {
+        let log = self.tail(id)?.log;
+        Ok(log.version == 0 && log.writer.is_none() && !log.segments.is_empty())
     }
 
     /// Drops the segments of the tail and the requests to the writer, because they belong to a state that was rolled

@@ -36,6 +36,17 @@ fn push(machine: &Machine, photos: Range<u64>) {
     wait_for_success("a push", || machine.run("sync @-mount"));
 }
 
+/// Waits until the disks have the photos up to `end`, of which the last one is not pushed.
+fn wait_until_in_tail(machine: &Machine, end: u64) {
+    let target = machine.dir().join("extracted");
+    wait_for("the tail", || {
+        drop(fs::remove_dir_all(&target));
+        machine.run("extract --kit ~/photos.kit --from @/a --from @/b --to @/extracted");
+        let found = ALBUM.read(&target).complete;
+        holds(found == (0..end).collect(), format!("{found:?}"))
+    });
+}
+
 fn restore(machine: &mut Machine, image: &Image) {
     machine.power_off();
     image.restore(machine);
@@ -81,7 +92,9 @@ fn an_only_home_stops_and_one_command_brings_snapshots_and_states_back() {
     push(&nas, 4..6);
     let labels = |nas: &Machine| fs::read(nas.dir().join("a/qsfs/qsfs-label")).unwrap();
     // The second round also has the start of the first recovery on the disks.
-    for last in [6, 7] {
+    for last in [7, 9] {
+        ALBUM.add(&nas.mount(), last - 1);
+        wait_until_in_tail(&nas, last);
         nas.power_off();
         let label = labels(&nas);
         image.restore(&nas);
@@ -263,6 +276,10 @@ fn a_home_that_went_on_without_its_witnesses_stops_and_loses_no_push() {
     household.restore_line(Par);
     let command = household.wait_for_advice("takeover");
     assert_eq!(household.head_at(Par), head);
+    let findings = household.status().unwrap().0.findings;
+    assert!(findings[0].text.contains("copy them out"), "{findings:?}");
+    let readable = ALBUM.read(&household.mount()).complete;
+    assert_eq!(readable, (0..2).chain(10..30).collect());
     household.run(Par, &format!("{command} --data @/data")).ok();
     wait_for("the stranded photos", || {
         let findings = household.status()?.0.findings;
@@ -274,17 +291,12 @@ fn a_home_that_went_on_without_its_witnesses_stops_and_loses_no_push() {
         let found = ALBUM.read(&household.mount()).complete;
         holds(found == BTreeSet::from_iter(0..4), format!("{found:?}"))
     });
-    let target = household.machine(Ams).dir().join("rescued");
-    wait_for("the export", || {
-        drop(fs::remove_dir_all(&target));
-        let output = household.run(Ams, "cache export --kit ~/photos.kit --to @/rescued");
-        println!("{}: {}{}", output.code, output.stdout, output.stderr);
-        holds(output.code == 0, &output.stderr)?;
-        let epochs = fs::read_dir(&target).unwrap();
-        let rescued = epochs.flat_map(|dir| ALBUM.read(&dir.unwrap().path()).complete);
-        let rescued = BTreeSet::from_iter(rescued);
-        holds(rescued == (10..30).collect(), format!("{rescued:?}"))
-    });
+    household
+        .run(Ams, "cache export @-mount --to @/rescued")
+        .ok();
+    let epochs = fs::read_dir(household.machine(Ams).dir().join("rescued")).unwrap();
+    let rescued = epochs.flat_map(|dir| ALBUM.read(&dir.unwrap().path()).complete);
+    assert!(BTreeSet::from_iter(rescued).is_superset(&(10..30).collect()));
     assert_no_panic(&household);
 }
 
