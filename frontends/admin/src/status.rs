@@ -108,7 +108,7 @@ pub async fn fetch_with_copy(
     if let Some(main) = main.filter(|_| went_back.is_empty()) {
         let _ = write!(
             finding.text,
-            ". If {main} stays off, run `qsfs takeover` at the other home"
+            ". If {main} stays off, or was restored from an image, run `qsfs takeover` at the other home"
         );
     }
     // Without a quorum there is no leader, even if this node still remembers one.
