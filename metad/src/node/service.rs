@@ -697,6 +697,11 @@ impl MetadService for Service {
         reports: mpsc::Receiver<AgentReport>,
     ) -> Result<mpsc::Receiver<AgentOrder>, CallError> {
         self.consensus.barrier().await?;
+        if self.read(|state| state.is_later_agent(agent))? {
+            let called = (caller.subject.clone(), self.consensus.now_ms());
+            self.memory
+                .with_term(|term| term.later_agent = Some(called));
+        }
         self.check_agent(caller, agent)?;
         agents::open_session(&self.consensus, &self.memory, agent, reports)
     }

@@ -191,7 +191,9 @@ pub(super) async fn gather(
     view.findings.extend(network.witnesses.finding());
     memory.with_term(|term| {
         view.findings
-            .extend(other_side::find_clusters(term, wall_ms))
+            .extend(other_side::find_clusters(term, wall_ms));
+        view.findings
+            .extend(other_side::find_later_agent(term, now_ms));
     });
     let lost = consensus.machine().read(|state| state.lost_changes())?;
     view.findings.extend(other_side::find_changes(lost, caller));

@@ -64,6 +64,8 @@ pub struct LeaderTerm {
     pub(crate) stored_backup: crate::stored_backup::writer::StoredBackupState,
     pub(crate) kit_gaps: crate::node::status::KitGapAges,
     pub(crate) clock_faults: crate::node::status::ClockFaults,
+    /// The last agent that has joined in a history which this cluster lacks, and when it has called.
+    pub(crate) later_agent: Option<(String, u64)>,
     /// A finding for each node that belongs to a second cluster.
     pub(crate) other_clusters: Vec<qsfs_proto::status::Finding>,
     pub(crate) witnesses: Option<DiskWitnesses>,

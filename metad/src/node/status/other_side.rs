@@ -9,6 +9,8 @@ use qsfs_proto::units::counted;
 
 /// An older report is that of a process that has ended.
 const REPORT_AGE_MAX_MS: u64 = 10_000;
+/// An agent without a session calls more often than this.
+const AGENT_CALL_AGE_MAX_MS: u64 = 60_000;
 /// Reports add no findings beyond this number.
 const OTHER_CLUSTERS_MAX: usize = 8;
 
@@ -29,6 +31,22 @@ pub(super) fn find_clusters(term: &LeaderTerm, wall_ms: u64) -> Vec<Finding> {
         }
     }
     found
+}
+
+/// Reports an agent that is newer than the metadata. That is the only witness if a whole machine was restored from an
+/// image from before the agent has joined. It has no session, so nothing on its disks is deleted.
+pub(super) fn find_later_agent(term: &LeaderTerm, now_ms: u64) -> Option<Finding> {
+    let (agent, called_ms) = term.later_agent.as_ref()?;
+    let text = format!(
+        "the agent {agent} has joined later than the metadata knows, as after the restore of a whole machine, and its \
+         disks may have newer files. To bring them back, switch the restored machine off, run `qsfs takeover --state \
+         newest --apply` as root at the home of that agent, and reinstall the restored machine. To keep the older \
+         state, stop that agent"
+    );
+    (called_ms + AGENT_CALL_AGE_MAX_MS > now_ms).then(|| {
+        let kind = FindingKind::MetadWentBack;
+        Finding::new(kind, agent, StatusVerdict::Critical, text)
+    })
 }
 
 /// The changes may name any volume, so the client of one volume learns only their number.

@@ -257,6 +257,12 @@ impl<K: Kv> State<K> {
         self.row(&agent_key(id))
     }
 
+    /// Whether this state has not given out the id of an agent yet. A takeover or a restore skips the ids that it lacks.
+    #[doc(hidden)]
+    pub fn is_later_agent(&self, id: AgentId) -> Result<bool, KvError> {
+        Ok(id.0 >= self.counters()?.agent)
+    }
+
     /// What records store on a backend.
     pub fn backend_load(&self, id: BackendId) -> Result<BackendLoad, KvError> {
         Ok(self.row(&load_key(id))?.unwrap_or_default())

@@ -3,7 +3,7 @@
 use super::album::Album;
 use super::household::{HomeLayout, Household};
 use super::image::{ALL_DISKS, DATA_DISKS, Image, SYSTEM_DISK, advised_command};
-use super::machine::{INIT, Machine, Site};
+use super::machine::{INIT, Machine, Site, follow_advice, join};
 use qsfs_jepsen_tests::lab::LabHost::{Ams, Par, Syd};
 use qsfs_jepsen_tests::wait::holds;
 use qsfs_jepsen_tests::{wait_for, wait_for_success};
@@ -188,6 +188,31 @@ fn neither_a_restart_nor_a_dead_disk_nor_an_invented_position_stops_a_home() {
     wait_until_writable(&nas);
     add(&nas.mount(), 4..6);
     wait_for_success("a push", || nas.run("sync @-mount --allow-degraded"));
+}
+
+/// The status was ok, although only the disks of the unknown home had the newer photos.
+#[test]
+fn a_machine_from_before_the_second_home_is_told_of_it() {
+    let Some(site) = Site::new() else { return };
+    let (mut nas, mut par) = (site.machine("nas"), site.machine("par"));
+    let token = nas.set_up_server(INIT);
+    push(&nas, 0..2);
+    let image = Image::take(&nas, ALL_DISKS);
+    par.set_up_server(&join(&token, "par"));
+    follow_advice(&nas, "2+2");
+    push(&nas, 2..4);
+    wait_for("a safe volume", || {
+        let volume = nas.qsfs.status()?.volumes.remove(0);
+        let is_safe = volume.below_policy + volume.to_reencode == 0;
+        holds(is_safe, format!("{volume:?}"))
+    });
+    restore(&mut nas, &image);
+    let command = wait_for("the advice", || {
+        advised_command(&nas.qsfs.status()?, "takeover")
+    });
+    nas.power_off();
+    par.run(&format!("{command} --data @/data")).ok();
+    assert_photos(&par.mount(), 0..4);
 }
 
 /// The second home followed the older state, or panicked.

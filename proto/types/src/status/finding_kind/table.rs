@@ -409,8 +409,7 @@ findings! {
         name: "METAD_WENT_BACK",
         section: Metadata,
         meaning: "The data disks or another home know newer changes than the metadata nodes that vote, as after a \
-            system disk was restored from an image. Nothing is committed or deleted, and the newer files are still on \
-            the disks.",
+            system disk was restored from an image. The newer files are still on the disks, and are not deleted.",
         advice: "Run the command in the text, which brings the newest state back. Only if the disks with the newer \
             changes are gone for good, or if you want the older state, run `qsfs takeover --state restored` on that \
             machine.",
