@@ -2,7 +2,8 @@
 //!
 //! At random moments, the disks of all homes but one must give a whole state. That state is never older than the status
 //! has said, or than the state that these disks gave before. System disks and data disks are restored from images.
-//! Two homes end with takeovers: one behind a cut link, after which no pushed photo may be forgotten, and one after the loss of the main home.
+//! Two homes end with takeovers: one behind a cut link, after which no pushed photo may be forgotten, and one after the
+//! loss of the main home.
 
 mod history;
 
@@ -230,11 +231,15 @@ impl HomesSoak {
         image.restore(self.household.machine(home));
         self.household.power_on(home, 100.0);
         self.household.restore_line(home);
-        // The restore has used up the loss that the policy allows. Once the status promises another, it must hold.
-        wait_for("the repairs", || self.household.healed());
         wait_for("the writer", || {
             holds(self.household.machine(Ams).is_writable(), "it cannot write")
         });
+        // A new leader knows nothing of a disk before its first heartbeat, which a push needs too.
+        if home == Ams {
+            self.write(1);
+        }
+        // The restore has used up the loss that the policy allows. Once the status promises another, it must hold.
+        wait_for("the repairs", || self.household.healed());
         self.check();
         scrub_every(&self.household, "15s");
     }
