@@ -48,7 +48,6 @@ pub enum RaftRpc {
     /// Ask whether the peer would grant a vote.
     PreVote,
     /// Ask how far the log and the state of the peer reach.
-    #[doc(hidden)]
     Position,
 }
 

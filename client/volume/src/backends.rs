@@ -734,8 +734,8 @@ impl Backends {
         self.deleting.read().is_any_delayed
     }
 
-    /// Returns the only backend in service that is up or suspect, if all others are `full`, or metad counts them as down
-    /// or lost.
+    /// Returns the only backend in service that is up or suspect, if all others are `full`, or metad counts them as
+    /// down or lost.
     pub(crate) fn only_one_left(&self, full: &BTreeSet<BackendId>) -> Option<BackendId> {
         let known = self.known.read();
         let mut living = self.own(&known).filter(|backend| {

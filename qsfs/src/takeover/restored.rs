@@ -26,8 +26,8 @@ pub(super) async fn take_over(
     }
     let plan = format!(
         "continue from the older metadata of this machine, with {here} as the main home\n\
-         Warning: files that were pushed since are missing. The disks keep them as stranded data, and older files that\n\
-         were compacted or deleted since may be unreadable. Fences and settings that are newer are listed or lost"
+         Warning: files that were pushed since are missing. The disks keep them as stranded data, and older files\n\
+         that were compacted or deleted since may be unreadable. Newer fences and settings are listed or lost"
     );
     print_plan(&plan, arguments.apply)?;
     if arguments.apply {

@@ -223,8 +223,8 @@ fn is_outage(
         && context.backends.only_one_left(&BTreeSet::new()).is_none())
 }
 
-/// Returns the geometry of the policy, or a narrower geometry if too few backends are up and have room. Those in `silent`
-/// and `full` do not count. metad re-encodes a narrower datafile when the backends are back.
+/// Returns the geometry of the policy, or a narrower geometry if too few backends are up and have room. Those in
+/// `silent` and `full` do not count. metad re-encodes a narrower datafile when the backends are back.
 async fn fitting_geometry(
     context: &TransferContext,
     silent: &BTreeSet<BackendId>,

@@ -74,8 +74,8 @@ fn backend_text(inputs: &StatusInputs<'_>, entry: &LoadedBackend) -> String {
     } = &entry.0;
     if failure(inputs, &entry.0).is_some_and(|facts| facts.problem == MAY_BE_OLD) {
         return format!(
-            "disk {id} on {location}/{node} may be an older copy: its agent checks which shards it lacks, and these are \
-             then repaired. Wait for that"
+            "disk {id} on {location}/{node} may be an older copy: its agent checks which shards it lacks, and these \
+             are then repaired. Wait for that"
         );
     }
     if failure(inputs, &entry.0).is_some_and(|facts| facts.is_starting) {

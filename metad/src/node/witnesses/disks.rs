@@ -19,6 +19,7 @@ use crate::state_machine::StateMachine;
 use qsfs_proto::api::{AgentOrder, Backend, BackendFacts, Intent};
 use qsfs_proto::internal::{DiskCheck, DiskWitness, PositionOrder};
 use qsfs_zstor::id::{AgentId, BackendId, LocationName, MetadId};
+use qsfs_zstor::random::os_random;
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::sync::watch;
@@ -152,7 +153,7 @@ impl DiskWitnesses {
             log: log.clone(),
             witnesses: witnesses.clone(),
             term: first.term,
-            term_id: rand::random::<u64>().max(1),
+            term_id: os_random::<u64>().max(1),
             first_index: first.index,
             disks: BTreeMap::new(),
             news: watch::Sender::default(),

@@ -204,7 +204,8 @@ mod tests {
     use openraft::CommittedLeaderId;
     use qsfs_proto::internal::POSITION_BYTES_MAX;
 
-    const GOLDEN: &str = "QSFSPOS1 70 69 68 67 66 65 64 5157abc0a83e55afc08c78df779a9b76edef0eb1f8b7881610d65b6e53bc23b5";
+    const GOLDEN: &str = "QSFSPOS1 70 69 68 67 66 65 64 \
+                          5157abc0a83e55afc08c78df779a9b76edef0eb1f8b7881610d65b6e53bc23b5";
 
     fn stored(number: u64) -> StoredPosition {
         StoredPosition {

@@ -62,6 +62,11 @@ enum NextStep {
     Blocked(BlockReason),
 }
 
+fn may_overtake(index: &Index, name: RecordName) -> bool {
+    let assessment = index.assessment(name);
+    assessment.is_some_and(|one| one.lacks_shards_and_moves())
+}
+
 pub(super) fn plan<K: Kv>(
     state: &State<K>,
     index: &mut Index,
@@ -109,12 +114,7 @@ pub(super) fn plan<K: Kv>(
         let present_job = facts.running.get(&name);
         let must_overtake = is_at_limit || present_job.is_some();
         examined_beyond_limit += usize::from(is_at_limit && present_job.is_none());
-        if ordered.contains(&name)
-            || (must_overtake
-                && !index
-                    .assessment(name)
-                    .is_some_and(|one| one.lacks_shards_and_moves()))
-        {
+        if ordered.contains(&name) || (must_overtake && !may_overtake(index, name)) {
             continue;
         }
         if let Some(failed) = facts.failed.get(&name)

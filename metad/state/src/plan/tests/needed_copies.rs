@@ -225,7 +225,8 @@ fn needed_copies_do_not_hold_up_other_deletions() {
 }
 
 /// The safe state has the contents 1 and the checkpoint 2. The contents 3 came later and were deleted again. Both take
-/// 2 % of their disks. The present has contents of `new_bytes` a shard that have not reached loc2, and the checkpoint 5.
+/// 2 % of their disks. The present has contents of `new_bytes` a shard that have not reached loc2, and the
+/// checkpoint 5.
 fn with_deleted_files(new_bytes: u64, checkpoint_on: &[u64]) -> (World, u64) {
     let mut world = World::new();
     world.skip(0);
