@@ -29,6 +29,7 @@ mod filled_cluster;
 mod followers;
 mod fsck;
 mod full_cluster;
+mod full_homes;
 mod going_back;
 mod guides;
 mod hardship;
