@@ -5,7 +5,7 @@ use super::space::{StoredData, stored_data};
 use crate::connection::ClusterConnection;
 use qsfs_proto::api::Volume;
 use qsfs_proto::internal::VolumeLocations;
-use qsfs_proto::status::BackendState;
+use qsfs_proto::status::{BackendState, Status};
 use qsfs_proto::units::{bytes, counted};
 use qsfs_zstor::id::BackendId;
 use qsfs_zstor::internal::{DiskShares, SizedBackend};
@@ -95,17 +95,7 @@ pub async fn policy_plan(
             bytes(now)
         ),
     });
-    let offered = |one: &SizedBackend| {
-        let reported = status
-            .backends
-            .iter()
-            .find(|other| other.id == one.backend.0 && other.is(BackendState::Up));
-        one.clone().within(reported.map_or(u64::MAX, |other| {
-            other.used_bytes.saturating_add(other.free_bytes)
-        }))
-    };
-    let present_bytes =
-        DiskShares::of(new, &Vec::from_iter(backends.iter().map(offered))).total_bytes();
+    let present_bytes = room_beside_other_files(new, backends, &status);
     if present_bytes < after.total_bytes() {
         lines.push(format!(
             "only {} will fit while the other files stay on these disks",
@@ -152,17 +142,31 @@ pub async fn policy_plan(
         );
     }
     if new.geometry != old.geometry {
-        lines.push(format!(
-            "the agents re-encode {} in {datafiles} datafiles in the background; `qsfs status` shows the progress",
-            bytes(plain_bytes)
-        ));
-        lines.push(
-            "if you keep your own copies of metadata backups, \
-                    make a new one when re-encoding has finished"
-                .to_owned(),
-        );
+        lines.push(reencoding_lines(plain_bytes, datafiles));
     }
     Ok(lines.join("\n"))
+}
+
+/// The bytes that a policy can store in the space that these backends have left it.
+fn room_beside_other_files(policy: &Policy, backends: &[SizedBackend], status: &Status) -> u64 {
+    let offered = |one: &SizedBackend| {
+        let reported = status
+            .backends
+            .iter()
+            .find(|other| other.id == one.backend.0 && other.is(BackendState::Up));
+        one.clone().within(reported.map_or(u64::MAX, |other| {
+            other.used_bytes.saturating_add(other.free_bytes)
+        }))
+    };
+    DiskShares::of(policy, &Vec::from_iter(backends.iter().map(offered))).total_bytes()
+}
+
+fn reencoding_lines(plain_bytes: u64, datafiles: u64) -> String {
+    format!(
+        "the agents re-encode {} in {datafiles} datafiles in the background; `qsfs status` shows the progress\n\
+         if you keep your own copies of metadata backups, make a new one when re-encoding has finished",
+        bytes(plain_bytes)
+    )
 }
 
 /// Returns a line for each volume that has less room without this backend.
@@ -254,6 +258,7 @@ fn local_reads(policy: &Policy, shares: &DiskShares) -> String {
     let enough = Vec::from_iter(enough.map(|(location, _)| location.as_str()));
     let who = match enough.len() {
         0 => return "no location will be able to read the files without the internet".to_owned(),
+        _ if all.len() == 1 => format!("only {} will have the data", enough[0]),
         // Only here does the policy itself guarantee it.
         _ if all.len() == policy.survive_locations as usize + 1 => {
             "each location will have all data".to_owned()
