@@ -604,15 +604,16 @@ fn assemble(
         last_stored_backup_ms: view.stored_backup.newest_ms,
         last_backup_ms: newest_backup_ms(nodes),
         rot: state.rot.clone(),
-        backends: state
-            .backends
-            .iter()
-            .map(|(backend, load)| {
-                let tails = state.tails.get(&backend.id).map_or(&[][..], Vec::as_slice);
-                backend_status(backend, load, view.facts.get(&backend.id), tails)
-            })
-            .collect(),
+        backends: backend_statuses(view, state),
     }
+}
+
+fn backend_statuses(view: &LeaderView, state: &StateView) -> Vec<BackendStatus> {
+    let all = state.backends.iter().map(|(backend, load)| {
+        let tails = state.tails.get(&backend.id).map_or(&[][..], Vec::as_slice);
+        backend_status(backend, load, view.facts.get(&backend.id), tails)
+    });
+    all.collect()
 }
 
 fn newest_backup_ms(nodes: &[Option<NodeInfo>]) -> u64 {

@@ -257,7 +257,7 @@ impl<K: Kv> State<K> {
         self.row(&agent_key(id))
     }
 
-    /// Whether this state has not given out the id of an agent yet. A takeover or a restore skips the ids that it lacks.
+    /// Whether this state has not given out the id of an agent yet. A takeover or a restore skips unknown ids.
     #[doc(hidden)]
     pub fn is_later_agent(&self, id: AgentId) -> Result<bool, KvError> {
         Ok(id.0 >= self.counters()?.agent)
