@@ -43,7 +43,7 @@ use volume_planner::VolumePlanner;
 enum OtherSource {
     /// Make a working cluster from a mirror and the recovery kit, after all disks were lost
     Mirror(Box<RecoverMirrorArguments>),
-    /// Bring the newest state back from the data disks, after the system disk of this machine has gone back in time
+    /// Bring the newest state back from the data disks, after the system disk of this machine was restored or damaged
     Machine(restored_machine::RecoverMachineArguments),
 }
 

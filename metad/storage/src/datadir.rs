@@ -458,6 +458,12 @@ impl DataDir {
         fs::read_to_string(path.join(RENEWING_FILE)).is_ok_and(|why| why == reason)
     }
 
+    /// Whether the node in this directory has given up its log and state, and knows no peer from which to get them.
+    #[doc(hidden)]
+    pub fn is_damaged_and_alone(path: &Path) -> Result<bool, NodeError> {
+        Ok(path.join(RENEWING_FILE).exists() && Self::peers_of(path)?.is_empty())
+    }
+
     /// Stores the key of a new certificate authority. Until the node has a certificate of that authority, it cannot be
     /// loaded.
     #[doc(hidden)]

@@ -124,9 +124,10 @@ pub enum NodeError {
     /// The log or state is damaged, and no peer is known from which it could be restored.
     #[error(
         "the log or state in {path} is damaged or missing, and this node knows no peer to restore it from. If it is \
-         the only metad of its cluster, run `qsfs metad recover --data {path} --apply`, which continues with the \
-         newest state that is left; mounts then push what it lacks. If other metads run, remove this one (`qsfs metad \
-         remove NAME --apply`) and join with an empty directory",
+         the only metad of its cluster, run `qsfs recover machine --data {path} --apply`, which reads the newest \
+         state from the data disks of this machine. If it has none, `qsfs metad recover --data {path} --apply` \
+         continues with an earlier state, and loses the states that were retained since. If other metads run, remove \
+         this one (`qsfs metad remove NAME --apply`) and join with an empty directory",
         path = path.display()
     )]
     Alone {

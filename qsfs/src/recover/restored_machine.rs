@@ -1,4 +1,5 @@
-//! `qsfs recover machine`: gives a metadata node that has gone back in time the newest state of the data disks.
+//! `qsfs recover machine`: gives the newest state of the data disks to a metadata node that has gone back in time, or
+//! to an only node whose log is damaged.
 //!
 //! It is `qsfs recover --from-backends` with the disks, the kits and the node that the machine has.
 
@@ -17,11 +18,13 @@ use qsfs_admin::mount_users::entries;
 use qsfs_metad::internal::{WentBack, recover_from_file};
 use qsfs_metad::label::{ClusterLabel, key_of};
 use qsfs_metad::node::datadir::DataDir;
+use qsfs_proto::api::Volume;
 use qsfs_proto::context::Context;
 use qsfs_recovery::internal::newest_tail;
-use qsfs_recovery::plan::Consent;
+use qsfs_recovery::plan::{Consent, choose_kit};
 use qsfs_volume::kit::RecoveryKit;
 use qsfs_volume::store::layout::StateDir;
+use qsfs_zstor::id::VolumeName;
 use std::path::{Path, PathBuf};
 
 #[derive(Debug, Args)]
@@ -56,26 +59,36 @@ pub(super) async fn run(
     let machine = metad.parent().filter(|_| metad.ends_with("metad"));
     let (node, _, authority) = DataDir::read(&metad)
         .context("run `qsfs recover machine` as root, on the machine that was restored")?;
-    let Some(went_back) = WentBack::read(&metad) else {
+    let went_back = WentBack::read(&metad);
+    if went_back.is_none() && !DataDir::is_damaged_and_alone(&metad)? {
         bail!(
             "the metadata node {} has not found that it has gone back in time, so there is nothing to recover; run \
              this command where METAD_WENT_BACK in `qsfs status` says",
             node.name
         );
-    };
+    }
+    let agents = went_back.map(|found| found.agents).unwrap_or_default();
     let admin = local_admin(&metad)?;
     let mut kits = LabelKeys::load_kits(&arguments.kits)?;
-    kits.extend(saved_kits(&admin, cluster));
+    let saved = saved_kits(&admin, cluster);
+    kits.extend(saved.iter().cloned());
     let own_disks = machine.map(own_disks).unwrap_or_default();
     let sources = Sources::find(&[own_disks, arguments.disks].concat())?;
     let key = key_of(&authority.key_pem().0);
     let mut label = sources
-        .newest_label(&went_back.agents, admin.identity(), &key)
+        .newest_label(&agents, admin.identity(), &key)
         .await?;
     if label.has_leader().await? {
         bail!(
             "the other metadata nodes have a leader, so the cluster has the newest state. To make this machine a part \
              of it again, follow \"Add or replace a metadata node\" in the manual"
+        );
+    }
+    let volumes = label.state().volumes()?;
+    if let Some(name) = rotated_volume(&volumes, &kits).filter(|_| !arguments.accept_loss) {
+        bail!(
+            "the key of {name} was rotated, and the kits of this machine are older. Run this again with the newest \
+             kit, as in `--kit FILE`. Without that kit, --accept-loss gives up all changes since the rotation"
         );
     }
     add_tails(&mut label, &sources)?;
@@ -93,6 +106,11 @@ pub(super) async fn run(
         "{} has the newest state of the disks\n",
         node.name
     ))?;
+    if let Some(name) = rotated_volume(&volumes, &saved) {
+        return print(&format!(
+            "its mount still has a former kit of {name}; give it the newest one with `qsfs init --kit FILE`\n"
+        ));
+    }
     match machine {
         Some(data) => {
             let connection = takeover::connect(data, cluster)?;
@@ -101,6 +119,14 @@ pub(super) async fn run(
         }
         None => print("start the metadata node again\n"),
     }
+}
+
+/// Returns a volume of which these kits have only former keys.
+fn rotated_volume<'a>(volumes: &'a [Volume], kits: &[RecoveryKit]) -> Option<&'a VolumeName> {
+    let is_rotated = |volume: &&Volume| {
+        kits.iter().any(|kit| kit.volume_id == volume.id) && choose_kit(kits, volume).is_none()
+    };
+    volumes.iter().find(is_rotated).map(|volume| &volume.name)
 }
 
 /// Lists the tails on the disks in the label, whose own lists are outdated. A mount refuses a tail of another history.

@@ -128,6 +128,29 @@ fn an_only_home_stops_and_one_command_brings_snapshots_and_states_back() {
         .fails_naming(&["nothing to recover"]);
 }
 
+/// The plan named no kit, and advised to accept the loss of all that was written since the rotation.
+#[test]
+fn a_key_that_is_newer_than_the_image_is_asked_for() {
+    let Some(site) = Site::new() else { return };
+    let (mut nas, image) = only_home(&site);
+    let label = |nas: &Machine| fs::read(nas.dir().join("a/qsfs/qsfs-label")).unwrap();
+    nas.run("key rotate photos --new-kit @/a/new.kit --apply")
+        .ok();
+    let before = label(&nas);
+    push(&nas, 4..6);
+    nas.run("metad settings --scrub-interval 6d").ok();
+    wait_for("a new label", || holds(label(&nas) != before, "it is old"));
+    restore(&mut nas, &image);
+    let command = wait_for_recovery_advice(&nas);
+    nas.run(&command).fails_naming(&["rotated", "--kit"]);
+    let said = nas.run(&format!("{command} --kit @/a/new.kit")).ok().stdout;
+    assert!(said.contains("`qsfs init --kit FILE`"), "{said}");
+    nas.shut_down();
+    nas.set_up_server("init --kit @/a/new.kit");
+    wait_until_writable(&nas);
+    assert_photos(&nas.mount(), 0..6);
+}
+
 /// The image lacks only the last push, as after a system disk has lost its last writes.
 #[test]
 fn a_late_disk_stops_the_home_and_the_owner_may_keep_the_older_state() {

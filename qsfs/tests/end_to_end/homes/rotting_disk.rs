@@ -122,12 +122,13 @@ fn an_only_home_returns_after_each_file_was_damaged_in_turn() {
 fn damage_beyond_repair_takes_the_command_of_its_message() {
     let Some(site) = Site::new() else { return };
     let mut home = site.machine("ams");
-    home.set_up_server(INIT);
+    home.set_up_server(&format!("{INIT} --retain 30d"));
+    let history = |home: &Machine| home.run("history photos").ok().stdout.lines().count();
     let cases = [
         (".meta.open", "`qsfs cache set-aside"),
         (".data.open", "`qsfs cache set-aside"),
         ("photos/client.toml", "`qsfs cache set-aside"),
-        ("0001.log", "`qsfs metad recover"),
+        ("0001.log", "`qsfs recover machine"),
     ];
     let mut names = Vec::new();
     for (number, (end, start)) in cases.into_iter().enumerate() {
@@ -144,6 +145,7 @@ fn damage_beyond_repair_takes_the_command_of_its_message() {
                 "it lacks the file",
             )
         });
+        let states = history(&home);
         write_and_power_off(&mut home, "last");
         let parities = files_below(&home.state_dir().join("parity")).unwrap();
         for path in parities.into_iter().chain(
@@ -162,8 +164,15 @@ fn damage_beyond_repair_takes_the_command_of_its_message() {
             let command = said.find(start).and_then(|at| said[at..].split('`').nth(1));
             command.map(str::to_owned).ok_or(said.clone())
         });
-        home.power_off();
+        // A state directory is set aside while its mount is stopped. A recovery restarts the node by itself.
+        let is_recovery = start.contains("recover");
+        if !is_recovery {
+            home.power_off();
+        }
         let done = home.run(command.strip_prefix("qsfs ").unwrap()).ok().stdout;
+        if is_recovery {
+            home.power_off();
+        }
         if done.contains("`qsfs takeover --apply`") {
             home.power_on();
             home.wait_until_mounted();
@@ -171,6 +180,7 @@ fn damage_beyond_repair_takes_the_command_of_its_message() {
             home.power_off();
         }
         comes_back(&mut home, &names);
+        assert!(history(&home) >= states, "retained states are lost");
     }
 }
 
