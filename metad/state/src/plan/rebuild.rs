@@ -259,6 +259,11 @@ fn next_step<K: Kv>(
         avoided: BTreeSet::new(),
         locations: VolumeLocations::default(),
     };
+    // An older copy of a disk reports what it lacks before it is up. These shards belong there, and not elsewhere.
+    let mut bad = (record.shards.iter()).filter(|shard| shard.state != ShardState::Stored);
+    if bad.any(|shard| targets.is_starting(shard.backend)) {
+        return Ok(NextStep::TargetBusy);
+    }
     let (former, absent): (Vec<_>, Vec<_>) = (tombstone.iter().flat_map(Tombstone::kept_copies))
         .partition(|(backend, shard)| targets.accepts(*backend, Some(*shard)));
     let safe_moves = SafeMoves::new(index, &volume.policy, record);

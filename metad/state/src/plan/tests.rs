@@ -642,6 +642,14 @@ fn a_corrupt_shard_is_rebuilt_in_place_only_if_its_backend_is_up() {
     world.settle(0);
     assert_eq!(world.places(1), [1, 3, 5, 7]);
     assert!(world.well());
+    world.starting.insert(BackendId(3));
+    world.settle(0);
+    world.mutate(report(ShardState::Missing));
+    world.settle(0);
+    assert_eq!(world.places(1), [1, 3, 5, 7], "the disk is only checked");
+    world.starting.clear();
+    world.settle(60_000);
+    assert!(world.well() && world.places(1) == [1, 3, 5, 7]);
     world.failed.insert(BackendId(3));
     world.mutate(report(ShardState::Missing));
     world.settle(0);
