@@ -3,7 +3,7 @@
 use super::io_error;
 use super::layout::{DatafileName, Stage, StateDir};
 use super::open::{local_names, names_in};
-use super::synced_point;
+use super::{parity, synced_point};
 use crate::store::saved_records;
 use qsfs_disk::media::Media;
 use qsfs_fs::store_api::StoreError;
@@ -63,6 +63,8 @@ pub fn set_aside(
             .rename(&from, &to)
             .map_err(|source| io_error("move aside", &from, source))?;
         if name.stage != Stage::Pushed {
+            // The parity of a small datafile is its plain text, which must not outlive a discard.
+            parity::remove(&**media, dir, name.id);
             moved.push(to);
         }
     }
