@@ -138,7 +138,8 @@ fn a_key_that_is_newer_than_the_image_is_asked_for() {
         .ok();
     let before = label(&nas);
     push(&nas, 4..6);
-    nas.run("metad settings --scrub-interval 6d").ok();
+    nas.run("--local-admin=@/data/metad metad settings --scrub-interval 6d")
+        .ok();
     wait_for("a new label", || holds(label(&nas) != before, "it is old"));
     restore(&mut nas, &image);
     let command = wait_for_recovery_advice(&nas);

@@ -76,7 +76,12 @@ fn two_uneven_homes_hold_what_df_says_and_then_ask_for_a_disk() {
     write(&ams, "safe", offered - 2);
     ams.run("sync @-mount").ok();
 
-    write(&ams, "more", 32);
+    // Until the next measurement of the disks, the last second of pushes may count twice. Here that is all of them.
+    shell(&ams.dir(), "head -c 32M /dev/urandom >more");
+    wait_for("room below the policy", || {
+        let copied = std::fs::copy(ams.dir().join("more"), ams.mount().join("more"));
+        copied.map_err(|error| error.to_string())
+    });
     ams.run("sync @-mount --allow-degraded").ok();
     wait_for_df(&ams, 0..=0);
     ams.qsfs.wait_status("the finding", |status| {
