@@ -16,6 +16,7 @@ pub(crate) mod position;
 pub(crate) mod went_back;
 
 use crate::raft::LogId;
+use openraft::{BasicNode, RaftMetrics};
 use parking_lot::Mutex;
 use position::PositionKey;
 use qsfs_proto::status::Finding;
@@ -31,6 +32,7 @@ pub(crate) struct Witnesses {
     /// The peers whose history this node has compared with its own since it last lost contact with them.
     compared: Arc<Mutex<BTreeSet<u64>>>,
     key: Arc<OnceLock<PositionKey>>,
+    metrics: Arc<OnceLock<watch::Receiver<RaftMetrics<u64, BasicNode>>>>,
 }
 
 #[derive(Debug, Clone, Default)]
@@ -80,6 +82,12 @@ impl Witnesses {
     /// Gives the node the key that seals positions. It is derived from the key of the authority.
     pub(crate) fn set_key(&self, authority_key: &str) {
         self.key.get_or_init(|| PositionKey::derive(authority_key));
+    }
+
+    /// Whether the newest membership in the log has further voters. It counts even before it is applied.
+    fn needs_other_votes(&self) -> bool {
+        let mut metrics = self.metrics.get().into_iter();
+        metrics.any(|metrics| metrics.borrow().membership_config.voter_ids().count() > 1)
     }
 
     fn objection(&self) -> Option<Objection> {

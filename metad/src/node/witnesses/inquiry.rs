@@ -92,6 +92,7 @@ impl Inquiry {
         };
         let witnesses = inquiry.witnesses();
         witnesses.set_key(&authority.key_pem().0);
+        witnesses.metrics.get_or_init(|| core.raft.metrics());
         witnesses.heard.send_replace(Testimony {
             is_awaited: inquiry.voters().contains(&node.id.0),
             objection: WentBack::of(dir, node.id).map(|saved| saved.objection),
@@ -329,7 +330,7 @@ pub(crate) async fn compare_peer(
     if witnesses.is_compared(peer.0) {
         return Ok(());
     }
-    if machine.raft_row().membership.voter_ids().count() == 1 {
+    if machine.raft_row().membership.voter_ids().count() == 1 && !witnesses.needs_other_votes() {
         let asked = network.request_position(peer, address, ASK_DEADLINE).await;
         if let Some(NodePosition { applied: seen, .. }) = asked.map_err(|_| NotCompared)? {
             let own = HistoryPosition::applied_by(machine).map_err(|_| NotCompared)?;

@@ -380,6 +380,21 @@ fn one_of_three_voters_needs_no_command_and_elects_no_older_log() {
     assert_no_panic(&household);
 }
 
+/// The leader had applied only the membership with one voter, and waited for a commit that needed its peer.
+#[test]
+fn a_power_cut_right_after_the_third_home_has_joined_stops_no_majority() {
+    let Some(site) = Site::new() else { return };
+    let mut homes = ["ams", "par", "syd"].map(|name| site.machine(name));
+    let mut token = homes[0].set_up_server(INIT);
+    for (home, name) in homes[1..].iter_mut().zip(["par", "syd"]) {
+        token = home.set_up_server(&format!("join {token} --location {name} --disk @/a=1GiB"));
+    }
+    homes.iter_mut().for_each(Machine::power_off);
+    homes[..2].iter_mut().for_each(Machine::power_on);
+    wait_until_writable(&homes[0]);
+    push(&homes[0], 0..2);
+}
+
 /// The status promised the loss of a location until the next scrub, although the second home lacked the newer photos.
 #[test]
 fn old_copies_of_data_disks_are_repaired_without_a_scrub() {
