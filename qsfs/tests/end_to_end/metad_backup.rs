@@ -375,7 +375,9 @@ fn unreadable_unpushed_data_is_a_finding() {
     let datafile = paths.find(is_open).unwrap();
     let good = fs::read(&datafile).unwrap();
     let mut bad = good.clone();
+    // The parity would repair one page.
     bad[5_000] ^= 1;
+    bad[10_000] ^= 1;
     fs::write(&datafile, bad).unwrap();
     // Drop the page cache, so that reads reach the disk.
     cluster.on(&["cache", "evict"], &mount, &["--all"]);

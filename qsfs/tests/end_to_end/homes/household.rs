@@ -264,6 +264,14 @@ impl Household {
         Some(self.ask_node(home)?.0)
     }
 
+    /// Waits until the second home has applied all that the main home has. A push does not wait for that.
+    pub(super) fn wait_for_copy(&self) {
+        wait_for("the copy", || {
+            let both = [Par, Ams].map(|home| self.ask_node(home));
+            holds(both[0].is_some() && both[0] == both[1], format!("{both:?}"))
+        });
+    }
+
     /// Returns that head, and the index of the last entry that the node has applied.
     fn ask_node(&self, home: LabHost) -> Option<(Head, u64)> {
         let machine = self.machine(home);

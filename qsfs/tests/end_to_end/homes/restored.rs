@@ -251,6 +251,7 @@ fn the_second_home_keeps_its_copy_and_takes_over_from_a_restored_main_home() {
     add(&household.mount(), 2..4);
     household.run(Ams, "snapshot create photos four").ok();
     household.push();
+    household.wait_for_copy();
     household.restore(Ams, &image);
     let command = household.wait_for_advice("takeover");
     assert!(!household.machine(Ams).is_writable());

@@ -195,6 +195,7 @@ impl HomesSoak {
         self.write_some();
         println!("the system disk of {home:?} is restored");
         self.has_compacted |= self.household.compacted_bytes() > 0;
+        self.household.wait_for_copy();
         self.household.restore(home, &image);
         if home == Ams && self.household.homes().len() == 2 {
             let command = self.household.wait_for_advice("takeover");
