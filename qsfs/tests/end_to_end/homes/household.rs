@@ -192,15 +192,19 @@ impl Household {
         wait_for("the advice", || advised_command(&self.status()?.0, words))
     }
 
-    /// Restarts a machine after a power cut, and leaves its line as it is.
-    pub(super) fn reboot(&mut self, home: LabHost) {
-        // A node notes only after some seconds what is committed, and needs that note to start without a leader.
+    /// A node notes only after some seconds what is committed, and needs that note to start without a leader.
+    pub(super) fn wait_for_commit_note(&self, home: LabHost) {
         let (_, applied) = wait_for("the node", || self.ask_node(home).ok_or("it is silent"));
         let log = self.machine(home).dir().join("data/metad/log");
         wait_for("the note of the last commit", || {
             let noted = durable_end::load(&DiskMedia, &log).unwrap().committed;
             holds(noted.is_some_and(|id| id.index >= applied), applied)
         });
+    }
+
+    /// Restarts a machine after a power cut, and leaves its line as it is.
+    pub(super) fn reboot(&mut self, home: LabHost) {
+        self.wait_for_commit_note(home);
         let machine = &mut self.machines[position(home)];
         machine.power_off();
         self.network.on(home, || machine.power_on());

@@ -247,6 +247,7 @@ fn the_second_home_keeps_its_copy_and_takes_over_from_a_restored_main_home() {
     };
     add(&household.mount(), 0..2);
     household.push();
+    household.wait_for_commit_note(Ams);
     let image = Image::take(household.machine(Ams), SYSTEM_DISK);
     add(&household.mount(), 2..4);
     household.run(Ams, "snapshot create photos four").ok();
@@ -306,6 +307,7 @@ fn a_home_that_went_on_without_its_witnesses_stops_and_loses_no_push() {
     };
     add(&household.mount(), 0..2);
     household.push();
+    household.wait_for_commit_note(Ams);
     household.power_off(Ams);
     let image = Image::take(household.machine(Ams), ALL_DISKS);
     household.power_on(Ams, 100.0);
@@ -358,6 +360,7 @@ fn one_of_three_voters_needs_no_command_and_elects_no_older_log() {
     };
     add(&household.mount(), 0..2);
     household.push();
+    household.wait_for_commit_note(Ams);
     let image = Image::take(household.machine(Ams), SYSTEM_DISK);
     add(&household.mount(), 2..4);
     household.push();
@@ -387,6 +390,10 @@ fn a_power_cut_right_after_the_third_home_has_joined_stops_no_majority() {
     let Some(site) = Site::new() else { return };
     let mut homes = ["ams", "par", "syd"].map(|name| site.machine(name));
     let mut token = homes[0].set_up_server(INIT);
+    // A stop saves the state with one voter.
+    homes[0].shut_down();
+    homes[0].power_on();
+    wait_until_writable(&homes[0]);
     for (home, name) in homes[1..].iter_mut().zip(["par", "syd"]) {
         token = home.set_up_server(&format!("join {token} --location {name} --disk @/a=1GiB"));
     }
