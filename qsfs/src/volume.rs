@@ -354,10 +354,12 @@ async fn describe_policy(
     let backends = policy::sized_backends(connection).await?;
     let locations = connection.client().locations(volume.id).await?;
     let summary = policy_summary(&volume.policy, &locations.select(&backends));
-    Ok(match locations_line(&locations, &backends) {
-        Some(line) => format!("{summary}\n{line}; --locations changes that"),
-        None => summary,
-    })
+    Ok(
+        match locations_line(&volume.policy, &locations, &backends) {
+            Some(line) => format!("{summary}\n{line}; --locations changes that"),
+            None => summary,
+        },
+    )
 }
 
 /// A volume as JSON, with ids in hexadecimal as everywhere else.

@@ -10,6 +10,7 @@ use qsfs_zstor::id::{LocationName, VolumeId};
 use qsfs_zstor::internal::SizedBackend;
 use qsfs_zstor::placement::RequiredSurvival;
 use qsfs_zstor::policy::{Geometry, Policy};
+use std::collections::BTreeSet;
 
 /// The value of `--locations` that stands for all locations that have disks now.
 const ALL: &str = "all";
@@ -191,15 +192,26 @@ pub async fn backends_of_new_volume(
 }
 
 /// Says where a volume stays, unless that goes without saying. `backends` are those of the whole cluster.
-pub fn locations_line(locations: &VolumeLocations, backends: &[SizedBackend]) -> Option<String> {
+pub fn locations_line(
+    policy: &Policy,
+    locations: &VolumeLocations,
+    backends: &[SizedBackend],
+) -> Option<String> {
+    let is_losable = |name: &LocationName| {
+        let there = backends.iter().filter(|one| one.location == *name);
+        BTreeSet::from_iter(there.map(|one| &one.node)).len() <= policy.survive_nodes as usize
+    };
     match locations.names.len() {
         0 => None,
         1 if backends.iter().all(|one| locations.allows(&one.location)) => None,
         1 => Some(format!(
             "the volume stays at {locations}, and has no copy elsewhere"
         )),
+        _ if locations.names.iter().all(is_losable) => {
+            Some(format!("the volume is spread over {locations}"))
+        }
         _ => Some(format!(
-            "the volume is spread over {locations}, and the loss of any one of these can cost files"
+            "the volume is spread over {locations}, and the loss of one of these can cost files"
         )),
     }
 }

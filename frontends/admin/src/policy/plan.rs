@@ -77,7 +77,7 @@ pub async fn policy_plan(
         format!("from {}", policy_summary(old, old_backends)),
         format!("to   {}", policy_summary(new, backends)),
     ];
-    lines.extend(locations_line(new_locations, &all));
+    lines.extend(locations_line(new, new_locations, &all));
     if new.survive_locations < old.survive_locations
         || new.survive_nodes.max(new.survive_locations) < old.survive_nodes
         || after.losable_disks()
@@ -130,9 +130,7 @@ pub async fn policy_plan(
             "about {} will cross the internet for this change",
             bytes(crossing)
         ));
-        lines.extend(after.uploads().map(|(from, factor)| {
-            format!("a push from {from} will upload about {factor:.1} bytes per byte")
-        }));
+        lines.extend(uploads_line(new, &after, &all));
         lines.push(local_reads(new, &after));
     } else {
         lines.push(
@@ -250,6 +248,16 @@ fn crossing_bytes(
     (shards.sum::<f64>() * shard_bytes) as u64
 }
 
+/// Says what a push uploads from the location of the cluster's oldest disk, even if the volume has no disk there.
+fn uploads_line(policy: &Policy, shares: &DiskShares, all: &[SizedBackend]) -> Option<String> {
+    let from = &all.iter().min_by_key(|one| one.disk)?.location;
+    let kept = shares.of_locations().get(from).copied().unwrap_or(0.0);
+    let factor = (policy.geometry.total() as f64 - kept) / policy.geometry.data() as f64;
+    Some(format!(
+        "a push from {from} will upload about {factor:.1} bytes per byte"
+    ))
+}
+
 /// Says which locations will have enough shards to read by themselves.
 fn local_reads(policy: &Policy, shares: &DiskShares) -> String {
     let data = policy.geometry.data() as f64;
@@ -259,6 +267,10 @@ fn local_reads(policy: &Policy, shares: &DiskShares) -> String {
     let who = match enough.len() {
         0 => return "no location will be able to read the files without the internet".to_owned(),
         _ if all.len() == 1 => format!("only {} will have the data", enough[0]),
+        // The shares are averages, and one stripe may lie at one location.
+        _ if policy.survive_locations == 0 => {
+            return "the policy keeps no whole copy at each location, so reads may cross the internet".to_owned();
+        }
         // Only here does the policy itself guarantee it.
         _ if all.len() == policy.survive_locations as usize + 1 => {
             "each location will have all data".to_owned()

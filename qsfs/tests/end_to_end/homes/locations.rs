@@ -68,7 +68,8 @@ fn a_volume_uses_a_home_that_has_joined_only_when_its_owner_asks() {
 
     let plan = ams.run("volume set photos --locations all").ok().stdout;
     assert_has(&plan, &["spread over ams and par", "will hold 960 MiB"]);
-    ams.run("volume set photos --locations par --apply").ok();
+    let plan = ams.run("volume set photos --locations par --apply").ok();
+    assert_has(&plan.stdout, &["a push from ams will upload about 2.0"]);
     ams.qsfs.wait_status("the move", |status| {
         shards_at(status, "ams") == 0 && status.volumes[0].depends_on == ["par"]
     });
