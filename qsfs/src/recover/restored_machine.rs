@@ -108,7 +108,8 @@ pub(super) async fn run(
     ))?;
     if let Some(name) = rotated_volume(&volumes, &saved) {
         return print(&format!(
-            "its mount still has a former kit of {name}; give it the newest one with `qsfs init --kit FILE`\n"
+            "its mount still has a former kit of {name}; give it the newest one with `qsfs init --kit FILE`. Where \
+             `qsfs init` runs in the foreground, as in a container, start it again with that option\n"
         ));
     }
     match machine {
