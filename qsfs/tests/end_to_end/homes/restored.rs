@@ -279,6 +279,7 @@ fn the_disks_give_the_newest_state_if_the_second_home_was_off() {
     let image = Image::take(household.machine(Ams), SYSTEM_DISK);
     add(&household.mount(), 0..2);
     household.push();
+    household.wait_for_commit_note(Par);
     household.power_off(Par);
     household.wait_for_backends(Par, &["down", "lost"]);
     add(&household.mount(), 2..4);
