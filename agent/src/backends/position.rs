@@ -97,7 +97,7 @@ impl DiskPosition {
                 continue;
             };
             if order.check_first {
-                check.report_missing().await;
+                check.report_missing(&order.check_only).await;
             }
             let own = Arc::clone(&self);
             if let Err(error) =
@@ -178,6 +178,7 @@ mod tests {
             former: former.to_owned(),
             position: position.to_owned(),
             check_first: false,
+            check_only: Vec::new(),
         }
     }
 

@@ -10,6 +10,7 @@ use crate::metad::MetadApi;
 use qsfs_disk::atomic_file::{self, FileMode};
 use qsfs_proto::api::{MetadError, ShardReport};
 use qsfs_proto::backoff::Backoff;
+use qsfs_proto::internal::DatafileSpan;
 use qsfs_zstor::codec::Stripe;
 use qsfs_zstor::id::{BackendId, DatafileId, VolumeId};
 use qsfs_zstor::record::{EncodingRecord, ShardState};
@@ -30,6 +31,22 @@ enum PresenceError {
     Store(#[from] BackendStoreError),
     #[error(transparent)]
     Metad(#[from] MetadError),
+}
+
+/// The place of a record in the list of a backend.
+type RecordKey = (VolumeId, DatafileId);
+
+/// The record after which the next page begins, or `None` if nothing is left to check beyond `checked`.
+fn next_start(only: &[DatafileSpan], checked: RecordKey) -> Option<RecordKey> {
+    if only.is_empty() {
+        return Some(checked);
+    }
+    let left = only
+        .iter()
+        .filter(|span| (span.volume, span.last) > checked);
+    // No datafile has the id 0.
+    let before = left.map(|span| (span.volume, DatafileId(span.first.0.saturating_sub(1))));
+    Some(before.min()?.max(checked))
 }
 
 fn request_path(data: &Path, backend: BackendId) -> PathBuf {
@@ -60,18 +77,18 @@ impl PresenceCheck {
         if !request.exists() {
             return;
         }
-        self.report_missing().await;
+        self.report_missing(&[]).await;
         // If the file stays, the check is only repeated.
         drop(std::fs::remove_file(request));
     }
 
-    /// Returns when metad knows all shards that the backend lacks.
-    pub(crate) async fn report_missing(&self) {
+    /// Returns when metad knows all shards that the backend lacks. If `only` is not empty, other datafiles may be skipped.
+    pub(crate) async fn report_missing(&self, only: &[DatafileSpan]) {
         let mut backoff = Backoff::new(PAUSE_MIN, PAUSE_MAX);
         let mut after = (VolumeId::from_bytes([0; 16]), DatafileId(0));
         let mut missing = 0;
-        loop {
-            match self.check_page(after).await {
+        while let Some(start) = next_start(only, after) {
+            match self.check_page(start).await {
                 Ok(Some((last, found))) => {
                     after = last;
                     missing += found;
@@ -90,8 +107,8 @@ impl PresenceCheck {
     /// Reports the missing shards of the next page. Returns its last record and their number, or `None` at the end.
     async fn check_page(
         &self,
-        after: (VolumeId, DatafileId),
-    ) -> Result<Option<((VolumeId, DatafileId), usize)>, PresenceError> {
+        after: RecordKey,
+    ) -> Result<Option<(RecordKey, usize)>, PresenceError> {
         let page = self
             .cluster
             .backend_shards(self.backend, after, PAGE_RECORDS)
@@ -134,5 +151,31 @@ impl PresenceCheck {
             }
         }
         Ok(true)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_check_jumps_over_the_records_between_its_spans() {
+        let key = |volume, id| (VolumeId::from_bytes([volume; 16]), DatafileId(id));
+        let span = |volume, first, last| DatafileSpan {
+            volume: VolumeId::from_bytes([volume; 16]),
+            first: DatafileId(first),
+            last: DatafileId(last),
+        };
+        let only = [span(2, 5, 5), span(1, 9_000, 9_500), span(1, 70, 70)];
+        for (checked, next) in [
+            (key(0, 0), Some(key(1, 69))),
+            (key(1, 325), Some(key(1, 8_999))),
+            (key(1, 9_255), Some(key(1, 9_255))),
+            (key(1, 9_500), Some(key(2, 4))),
+            (key(2, 5), None),
+        ] {
+            assert_eq!(next_start(&only, checked), next);
+        }
+        assert_eq!(next_start(&[], key(1, 325)), Some(key(1, 325)));
     }
 }

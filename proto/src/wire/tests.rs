@@ -13,9 +13,10 @@ use crate::api::{
     TokenInfo, UploadReport, Verdict, Volume, VolumeSettings, VolumeTail,
 };
 use crate::internal::{
-    AbsentTails, BackendClaim, DiskCheck, DiskCondition, DiskWitness, MirrorReport, OffsiteStatus,
-    PositionOrder, SafeState, SetAsideStatus, StorageClaim, StorageKind, SurvivingState,
-    VolumeCapacity, VolumeFork, VolumeForks, VolumeLocations, VolumeSegment, VolumeStorage,
+    AbsentTails, BackendClaim, DatafileSpan, DiskCheck, DiskCondition, DiskWitness, MirrorReport,
+    OffsiteStatus, PositionOrder, SafeState, SetAsideStatus, StorageClaim, StorageKind,
+    SurvivingState, VolumeCapacity, VolumeFork, VolumeForks, VolumeLocations, VolumeSegment,
+    VolumeStorage,
 };
 use crate::query::{Answer, Query};
 use crate::server::{CallError, RequestId};
@@ -433,7 +434,13 @@ arb_struct!(PositionOrder {
     backend,
     former,
     position,
-    check_first
+    check_first,
+    check_only
+});
+arb_struct!(DatafileSpan {
+    volume,
+    first,
+    last
 });
 arb_struct!(VolumeSegment { volume, id });
 arb_struct!(BackendFacts {

@@ -10,9 +10,10 @@ use crate::api::{
     TailSegment, TokenInfo, UploadReport, Verdict, Volume, VolumeSettings, VolumeTail,
 };
 use crate::internal::{
-    AbsentTails, BackendClaim, DiskCheck, DiskCondition, DiskWitness, MirrorReport, OffsiteStatus,
-    PositionOrder, SafeState, SetAsideStatus, StorageClaim, StorageKind, SurvivingState, TimeGap,
-    VolumeCapacity, VolumeLocations, VolumeSegment, VolumeStorage, WitnessedTime,
+    AbsentTails, BackendClaim, DatafileSpan, DiskCheck, DiskCondition, DiskWitness, MirrorReport,
+    OffsiteStatus, PositionOrder, SafeState, SetAsideStatus, StorageClaim, StorageKind,
+    SurvivingState, TimeGap, VolumeCapacity, VolumeLocations, VolumeSegment, VolumeStorage,
+    WitnessedTime,
 };
 use crate::raft::RaftRpc;
 use crate::status::{
@@ -310,7 +311,13 @@ wire_struct!(PositionOrder {
     backend,
     former,
     position,
-    check_first
+    check_first,
+    check_only
+});
+wire_struct!(DatafileSpan {
+    volume,
+    first,
+    last
 });
 wire_struct!(VolumeSegment { volume, id });
 wire_struct!(BackendFacts {

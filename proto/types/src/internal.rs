@@ -8,7 +8,9 @@ pub use crate::api::join_preview::{JoinPreview, PreviewRequest};
 pub use crate::api::mirror::{MIRROR_CHECK_EVERY_MS, MirrorReport};
 pub use crate::api::storage_limit::{StorageClaim, StorageKind, VolumeStorage};
 pub use crate::api::tail::{AbsentTails, KEY_WAS_ROTATED, VolumeSegment};
-pub use crate::api::witness::{DiskCheck, DiskWitness, POSITION_BYTES_MAX, PositionOrder};
+pub use crate::api::witness::{
+    DatafileSpan, DiskCheck, DiskWitness, POSITION_BYTES_MAX, PositionOrder,
+};
 pub use crate::capacity::{VolumeCapacity, expected_shares};
 pub use crate::cluster_clock::ClusterClock;
 pub use crate::locations::VolumeLocations;

@@ -236,7 +236,9 @@ fn heartbeat(
             backend.is_some_and(|backend| backend.agent == agent)
         })
         .collect();
+    let held_deletions = disks::hold_deletions(term);
     disks::hear(term, &mut own)?;
+    let is_checked = held_deletions && !disks::hold_deletions(term);
     disks::send_orders(term, false);
     own.extend(unreported(term, agent, &own, now_ms));
     let not_up = own.iter().any(|fact| {
@@ -262,7 +264,7 @@ fn heartbeat(
     }
     let witnesses = term.witnesses.as_ref();
     let needs_term_id = witnesses.is_some_and(|all| matches!(all.missing_term_id(), Ok(Some(_))));
-    Ok(changed || not_up || short || freed || needs_term_id)
+    Ok(changed || not_up || short || freed || needs_term_id || is_checked)
 }
 
 /// Returns facts for the backends that an agent has left out of its heartbeat, as after it has joined again with only

@@ -293,7 +293,7 @@ async fn plan_once(
         if holds_deletions {
             decisions.retain_mut(|decision| keep_urgent_deletions(term, &near_limit, decision));
         }
-        if (term.witnesses.as_ref()).is_some_and(DiskWitnesses::hold_deletions) {
+        if disks::hold_deletions(term) {
             decisions.retain(|decision| !is_deletion(decision));
         }
         for decision in decisions {

@@ -2,8 +2,8 @@
 //!
 //! ```text
 //! heartbeat -> a position that the history lacks: this node has gone back, and stops
-//!           -> fewer stores than the state has counted: the disk may have gone back, and counts as starting until its
-//!              agent has reported the missing shards
+//!           -> fewer stores than the state has counted: the disk may have gone back. Nothing is deleted until its
+//!              agent has reported the missing shards, and unless that takes only a moment, it counts as starting
 //! new shards or a new label on a disk -> a newer position, while the disk is awake anyway
 //! ```
 
@@ -16,7 +16,7 @@ use crate::node::planning::leader_memory::{LeaderMemory, LeaderTerm};
 use crate::state::command::Command;
 use crate::state::kv::KvError;
 use crate::state_machine::StateMachine;
-use qsfs_proto::api::{AgentOrder, Backend, BackendFacts, Intent};
+use qsfs_proto::api::{AgentOrder, Backend, BackendFacts, Intent, Verdict};
 use qsfs_proto::internal::{DiskCheck, DiskWitness, PositionOrder};
 use qsfs_zstor::id::{AgentId, BackendId, LocationName, MetadId};
 use qsfs_zstor::random::os_random;
@@ -33,6 +33,9 @@ const WRITE_PAUSE: Duration = Duration::from_secs(5);
 const REPEAT_AFTER: Duration = Duration::from_secs(10);
 /// Longest time for which a commit waits for the positions on the disks of the leader's location.
 const COMMIT_WAIT_MAX: Duration = Duration::from_secs(2);
+/// A disk that is up stays so for this long while its shards are checked. A power cut during a push leaves all
+/// disks one store behind, which is no outage. A silent disk stays up for longer.
+const QUICK_CHECK: Duration = Duration::from_secs(2);
 /// Longest time for which the check of a disk holds all deletions up. Checks take minutes, unless the agent hangs.
 const HOLD_MAX: Duration = Duration::from_secs(3_600);
 
@@ -95,6 +98,11 @@ impl WitnessDisk {
                 DiskCheck::Running => true,
                 DiskCheck::Done => false,
             }
+    }
+
+    fn counts_as_starting(&self, verdict: Verdict, now: Instant) -> bool {
+        let behind_since = self.behind_since.filter(|_| self.is_healthy);
+        behind_since.is_some_and(|since| verdict != Verdict::Up || now >= since + QUICK_CHECK)
     }
 
     fn next_step(&self, counted: StoreCount, is_urgent: bool, now: Instant) -> Option<DiskStep> {
@@ -224,14 +232,14 @@ impl DiskWitnesses {
             (disk.reported, disk.ordered) = (reported, None);
             let is_behind = disk.is_behind(counted);
             if is_behind && disk.behind_since.is_none() {
-                tracing::warn!(backend = %backend.id, "the disk may be an older copy; its agent checks what it lacks");
+                tracing::warn!(backend = %backend.id, "the disk has stopped during a write, or is an older copy; its agent checks what it lacks");
             }
             disk.behind_since = is_behind.then(|| disk.behind_since.unwrap_or_else(Instant::now));
             self.news.send_replace(());
         }
         (disk.agent, disk.is_at_home) = (backend.agent, is_at_home);
         disk.is_healthy = facts.healthy && backend.intent != Intent::Retire;
-        if disk.is_healthy && disk.behind_since.is_some() {
+        if disk.counts_as_starting(backend.verdict, Instant::now()) {
             (facts.healthy, facts.is_starting) = (false, true);
             MAY_BE_OLD.clone_into(&mut facts.problem);
         }
@@ -266,11 +274,17 @@ impl DiskWitnesses {
                 continue;
             }
             disk.ordered = Some(now);
+            let check_first = step == Some(DiskStep::CheckAndWrite);
+            let check_only = match check_first {
+                true => (self.machine).read(|state| state.stored_since(*backend, disk.stores))?,
+                false => Vec::new(),
+            };
             let order = PositionOrder {
                 backend: *backend,
                 former,
                 position,
-                check_first: step == Some(DiskStep::CheckAndWrite),
+                check_first,
+                check_only,
             };
             orders.push((disk.agent, order));
         }
@@ -289,12 +303,6 @@ impl DiskWitnesses {
         for disk in self.disks.values_mut().filter(|disk| disk.agent == agent) {
             (disk.is_healthy, disk.ordered) = (false, None);
         }
-    }
-
-    /// Whether a disk may lack shards that the planner counts on.
-    pub(crate) fn hold_deletions(&self) -> bool {
-        let mut checks = self.disks.values().filter_map(|disk| disk.behind_since);
-        checks.any(|since| since.elapsed() < HOLD_MAX)
     }
 
     /// The disks at this location whose positions lack these stores, unless they fail to answer.
@@ -322,6 +330,13 @@ pub(crate) fn hear(term: &mut LeaderTerm, facts: &mut [BackendFacts]) -> Result<
         }
     }
     Ok(())
+}
+
+/// Whether a disk may lack shards that the planner counts on.
+pub(crate) fn hold_deletions(term: &LeaderTerm) -> bool {
+    let disks = term.witnesses.iter().flat_map(|all| all.disks.values());
+    let mut checks = disks.filter_map(|disk| disk.behind_since);
+    checks.any(|since| since.elapsed() < HOLD_MAX)
 }
 
 /// Sends the orders that are due. One that finds the queue full is repeated.
@@ -395,6 +410,17 @@ mod tests {
             ..disk(DiskCheck::Done)
         };
         assert!(with_old_memory.is_behind((0, 8)));
+    }
+
+    /// After a power cut during a push, the status said that all data was unreadable.
+    #[test]
+    fn a_quick_check_neither_takes_a_disk_down_nor_brings_it_up() {
+        let now = Instant::now();
+        let mut disk = disk(DiskCheck::Running);
+        disk.behind_since = Some(now);
+        assert!(!disk.counts_as_starting(Verdict::Up, now));
+        assert!(disk.counts_as_starting(Verdict::Down, now));
+        assert!(disk.counts_as_starting(Verdict::Up, now + QUICK_CHECK));
     }
 
     #[test]

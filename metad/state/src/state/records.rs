@@ -131,7 +131,7 @@ pub(super) fn commit<K: Kv>(
         super::forks::note_committed(state, record)?;
     }
     let shards = records.iter().flat_map(|record| &record.shards);
-    witnessed::count_store(state, shards.map(|shard| shard.backend))?;
+    witnessed::count_store(state, records, shards.map(|shard| shard.backend))?;
     push_log::append(state, id, entry)?;
     state.forget_tail_before(id, epoch)?;
     if let Some(head) = head {
@@ -427,7 +427,8 @@ fn exchange<K: Kv>(
     new.version = current + 1;
     state.forget_accepted_loss(&old)?;
     state.replace(&old, &new)?;
-    witnessed::count_store(state, new.shards.iter().map(|shard| shard.backend))?;
+    let backends = new.shards.iter().map(|shard| shard.backend);
+    witnessed::count_store(state, std::slice::from_ref(&new), backends)?;
     let due_ms = now_ms.saturating_add(state.settings()?.tombstone_grace_ms);
     delete_shards(state, &old, due_ms)?;
     Ok(Applied::Version(new.version))
@@ -484,7 +485,7 @@ pub(super) fn swap<K: Kv>(
     }
     state.forget_accepted_loss(&old)?;
     state.replace(&old, &new)?;
-    witnessed::count_store(state, [*to])?;
+    witnessed::count_store(state, std::slice::from_ref(&new), [*to])?;
     if from != to {
         let due_ms = now_ms.saturating_add(state.settings()?.tombstone_grace_ms);
         tombstones::add_tombstone(state, &new, [(*from, *shard)], due_ms)?;

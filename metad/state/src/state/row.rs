@@ -95,6 +95,8 @@ pub enum Table {
     StrandedStripe = b's',
     /// `volume, datafile -> set of backend ids`: held records whose loss was accepted, with their lost backends.
     AcceptedLoss = b'z',
+    /// `backend, place in a ring -> DatafileSpan`: the datafiles of which a backend has last got shards.
+    RecentStore = b'w',
 }
 
 /// A key under construction.

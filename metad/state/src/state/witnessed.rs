@@ -1,18 +1,24 @@
-//! What the state keeps so that it can be compared with its witnesses: the ids of its terms, and how many shards each
-//! backend has ever got.
+//! What the state keeps so that it can be compared with its witnesses: the ids of its terms, how many shards each
+//! backend has ever got, and which were the newest.
 //!
 //! A node that is restored from an image repeats the terms and indexes of the entries that it has lost. So each leader
 //! gives its term a random id, and a witness that names another id has seen another history.
 
 use super::State;
 use super::kv::{Kv, KvError, RowKey};
+use super::row::{Key, Table};
 use super::settings::single;
+use qsfs_types::internal::DatafileSpan;
 use qsfs_zstor::id::BackendId;
+use qsfs_zstor::record::EncodingRecord;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
 /// Only so many terms are remembered. A disk that is there gets a newer position in each of them.
 const TERMS_MAX: usize = 256;
+/// The datafiles of so many stores are remembered for each backend. That covers the seconds by which the position on a
+/// disk is behind, even during a rebuild of small datafiles.
+const RECENT_STORES: u64 = 1_024;
 
 /// The terms since the cluster last started again, the oldest first.
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -37,6 +43,11 @@ fn stores_key(backend: BackendId) -> RowKey {
     single(&format!("stores-{backend}"))
 }
 
+fn recent_store_key(backend: BackendId, count: u64) -> RowKey {
+    let key = Key::of(Table::RecentStore).number(backend.0);
+    key.number(count % RECENT_STORES).done()
+}
+
 pub(super) fn begin_term<K: Kv>(
     state: &mut State<K>,
     term: u64,
@@ -53,9 +64,31 @@ pub(super) fn begin_term<K: Kv>(
     Ok(())
 }
 
-/// Notes that a record now relies on shards that these backends have just stored.
+/// Notes that records of one volume now rely on shards that these backends have just stored.
 pub(super) fn count_store<K: Kv>(
     state: &mut State<K>,
+    records: &[EncodingRecord],
+    backends: impl IntoIterator<Item = BackendId>,
+) -> Result<(), KvError> {
+    let ids = || records.iter().map(|record| record.datafile);
+    let (Some(one), Some(first), Some(last)) = (records.first(), ids().min(), ids().max()) else {
+        return Ok(());
+    };
+    let volume = one.volume;
+    count_span(
+        state,
+        DatafileSpan {
+            volume,
+            first,
+            last,
+        },
+        backends,
+    )
+}
+
+fn count_span<K: Kv>(
+    state: &mut State<K>,
+    span: DatafileSpan,
     backends: impl IntoIterator<Item = BackendId>,
 ) -> Result<(), KvError> {
     // Nodes of an older version must apply the command in the same way.
@@ -66,6 +99,7 @@ pub(super) fn count_store<K: Kv>(
     for backend in BTreeSet::from_iter(backends) {
         let (_, count) = state.stores_on(backend)?;
         state.put_row(stores_key(backend), &(start_s, count + 1));
+        state.put_row(recent_store_key(backend, count), &span);
     }
     Ok(())
 }
@@ -108,6 +142,24 @@ impl<K: Kv> State<K> {
     pub fn stores_on(&self, backend: BackendId) -> Result<(u64, u64), KvError> {
         Ok(self.row(&stores_key(backend))?.unwrap_or_default())
     }
+
+    /// The datafiles of which a backend has got shards since [`Self::stores_on`] was `since`. It is empty if that is no
+    /// longer known.
+    #[doc(hidden)]
+    pub fn stored_since(
+        &self,
+        backend: BackendId,
+        (since_start_s, since): (u64, u64),
+    ) -> Result<Vec<DatafileSpan>, KvError> {
+        let (start_s, count) = self.stores_on(backend)?;
+        // No count covers the shards from before the first one, or those of another history.
+        if since == 0 || since_start_s != start_s || count.saturating_sub(since) > RECENT_STORES {
+            return Ok(Vec::new());
+        }
+        let rows = (since..count).map(|count| self.row(&recent_store_key(backend, count)));
+        let spans: Option<Vec<_>> = rows.collect::<Result<_, _>>()?;
+        Ok(spans.unwrap_or_default())
+    }
 }
 
 #[cfg(test)]
@@ -116,6 +168,32 @@ mod tests {
 
     use super::*;
     use crate::state::kv::MemoryKv;
+    use qsfs_zstor::id::{DatafileId, VolumeId};
+
+    fn span(id: u64) -> DatafileSpan {
+        DatafileSpan {
+            volume: VolumeId::from_bytes([1; 16]),
+            first: DatafileId(id),
+            last: DatafileId(id),
+        }
+    }
+
+    #[test]
+    fn the_newest_stores_are_named_completely_or_not_at_all() {
+        let mut state = State::new(MemoryKv::default());
+        let one = BackendId(1);
+        begin_term(&mut state, 1, 7, 1).unwrap();
+        count_span(&mut state, span(1), [one]).unwrap();
+        assert_eq!(state.stored_since(one, (0, 0)).unwrap(), []);
+        for id in 2..=2_000 {
+            count_span(&mut state, span(id), [one]).unwrap();
+        }
+        let since = |count| state.stored_since(one, count).unwrap();
+        assert_eq!(since((0, 1_998)), [span(1_999), span(2_000)]);
+        assert_eq!(since((0, 976)), Vec::from_iter((977..=2_000).map(span)));
+        assert_eq!(since((0, 975)), []);
+        assert_eq!(since((500, 1_998)), []);
+    }
 
     #[test]
     fn an_entry_of_a_lost_history_is_told_from_one_with_the_same_term_and_index() {
@@ -144,14 +222,14 @@ mod tests {
     fn stores_are_counted_once_all_nodes_know_how_and_grow_across_a_restore() {
         let mut state = State::new(MemoryKv::default());
         let one = BackendId(1);
-        count_store(&mut state, [one]).unwrap();
+        count_span(&mut state, span(1), [one]).unwrap();
         assert_eq!(state.stores_on(one).unwrap(), (0, 0));
         begin_term(&mut state, 1, 7, 1).unwrap();
-        count_store(&mut state, [one, one]).unwrap();
+        count_span(&mut state, span(1), [one, one]).unwrap();
         assert_eq!(state.stores_on(one).unwrap(), (0, 1));
         state.put_restarted_at_s(500);
         assert_eq!(state.term_id().unwrap(), None);
-        count_store(&mut state, [one]).unwrap();
+        count_span(&mut state, span(1), [one]).unwrap();
         assert_eq!(state.stores_on(one).unwrap(), (500, 2));
         assert_eq!(state.level_in_use().unwrap(), 16);
     }

@@ -2,7 +2,7 @@
 //!
 //! The leader writes its *position* to each disk that has got shards. For an agent, a position is only a line of text.
 
-use qsfs_zstor::id::BackendId;
+use qsfs_zstor::id::{BackendId, DatafileId, VolumeId};
 use serde::{Deserialize, Serialize};
 
 /// The longest text of a position. With this length, it lies within one sector.
@@ -39,4 +39,17 @@ pub struct PositionOrder {
     pub position: String,
     /// Whether the agent must first report the shards that the disk lacks.
     pub check_first: bool,
+    /// If this is not empty, the disk can lack only shards of these datafiles.
+    pub check_only: Vec<DatafileSpan>,
+}
+
+/// The datafiles of a volume between two ids, including both.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct DatafileSpan {
+    /// The volume of the datafiles.
+    pub volume: VolumeId,
+    /// The lowest id.
+    pub first: DatafileId,
+    /// The highest id.
+    pub last: DatafileId,
 }
