@@ -304,10 +304,8 @@ impl Session {
             }
             // The owner has chosen to go back to a safe state, whose tail the agents may have deleted long ago.
             _ if self.rollbacks.has_begun(view.tail.log.epoch) => MayDiscard::NotRequired,
-            // Only a person may decide to lose data. The writer of a tail has its changes in the state directory.
-            options if options.standby && view.tail.log.writer != Some(self.terms.client) => {
-                MayDiscard::Nothing
-            }
+            // Only a person may decide to lose data.
+            options if options.standby => MayDiscard::Nothing,
             _ => MayDiscard::NotRequired,
         };
         let log = self

@@ -270,9 +270,9 @@ async fn a_tail_on_an_absent_disk_is_discarded_only_on_request() {
     }
 }
 
-/// After a power cut, a home stayed read-only because the disk with its own tail had died, although it lacked nothing.
+/// Even the writer of a tail may lack its changes, because its state directory may come from an image.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_standby_needs_no_tail_that_it_has_written_itself() {
+async fn a_standby_waits_for_a_tail_that_it_has_written_itself() {
     let (cluster, base) = cluster();
     let standby = TailOptions {
         standby: true,
@@ -286,18 +286,10 @@ async fn a_standby_needs_no_tail_that_it_has_written_itself() {
     for segment in &mut log.segments {
         segment.required = false;
     }
-    cluster.metad().tail.log = log;
+    cluster.metad().tail.log = log.clone();
     cluster.host_tails();
 
-    let refused = Session::begin_with(taker(&cluster, &base, 2), standby).await;
-    let is_writer = refused.as_ref().is_ok_and(|it| !it.report().read_only);
-    assert!(!is_writer, "another standby cannot know what the tail has");
-    if let Ok(session) = refused {
-        kill(session).await;
-    }
-    let session = Session::begin_with(taker(&cluster, &base, 1), standby)
-        .await
-        .unwrap();
-    assert!(!session.report().read_only);
-    assert_eq!(read(&session, "file").await.unwrap(), b"pushed");
+    let begun = Session::begin_with(taker(&cluster, &base, 1), standby).await;
+    assert!(begun.ok().is_none_or(|session| session.report().read_only));
+    assert_eq!(cluster.metad().tail.log.segments, log.segments);
 }
