@@ -265,12 +265,12 @@ fn local_reads(policy: &Policy, shares: &DiskShares) -> String {
     let enough = all.iter().filter(|(_, share)| **share > data - 0.01);
     let enough = Vec::from_iter(enough.map(|(location, _)| location.as_str()));
     let who = match enough.len() {
-        0 => return "no location will be able to read the files without the internet".to_owned(),
-        _ if all.len() == 1 => format!("only {} will have the data", enough[0]),
+        1 if all.len() == 1 => format!("only {} will have the data", enough[0]),
         // The shares are averages, and one stripe may lie at one location.
         _ if policy.survive_locations == 0 => {
-            return "the policy keeps no whole copy at each location, so reads may cross the internet".to_owned();
+            return "the policy names no location, so reads may cross the internet".to_owned();
         }
+        0 => return "no location will be able to read the files without the internet".to_owned(),
         // Only here does the policy itself guarantee it.
         _ if all.len() == policy.survive_locations as usize + 1 => {
             "each location will have all data".to_owned()
