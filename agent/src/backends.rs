@@ -44,6 +44,8 @@ pub(crate) struct BackendUsage {
     pub(crate) used_bytes: u64,
     /// Bytes that can still be stored.
     pub(crate) free_bytes: u64,
+    /// See [`BackendFacts::overdrawn_bytes`].
+    pub(crate) overdrawn_bytes: u64,
     pub(crate) filesystem: Option<shared_space::FilesystemSpace>,
     /// Number of stored pieces.
     pub(crate) pieces: u64,
@@ -143,6 +145,7 @@ impl OwnBackend {
             problem,
             used_bytes,
             free_bytes: usage.free_bytes,
+            overdrawn_bytes: usage.overdrawn_bytes,
             pieces: usage.pieces,
             last_scrub_ms: progress.last_scrub_ms,
             scrub_percent: progress.pass_bytes.map(percent),

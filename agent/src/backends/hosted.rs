@@ -608,6 +608,7 @@ fn usage(namespace: &Namespace, dir: &Path) -> Result<BackendUsage, EngineError>
     Ok(BackendUsage {
         used_bytes: usage.used_bytes,
         free_bytes: usage.free_bytes,
+        overdrawn_bytes: namespace.overdrawn_bytes(),
         filesystem: fs::metadata(dir).ok().map(|dir| FilesystemSpace {
             device: dir.dev(),
             free_bytes: usage.disk_free_bytes,

@@ -82,7 +82,8 @@ impl PresenceCheck {
         drop(std::fs::remove_file(request));
     }
 
-    /// Returns when metad knows all shards that the backend lacks. If `only` is not empty, other datafiles may be skipped.
+    /// Returns when metad knows all shards that the backend lacks.
+    /// If `only` is not empty, other datafiles may be skipped.
     pub(crate) async fn report_missing(&self, only: &[DatafileSpan]) {
         let mut backoff = Backoff::new(PAUSE_MIN, PAUSE_MAX);
         let mut after = (VolumeId::from_bytes([0; 16]), DatafileId(0));

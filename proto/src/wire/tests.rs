@@ -467,6 +467,7 @@ arb_struct!(BackendFacts {
     disk_condition,
     witness,
     names_reserve_bytes,
+    overdrawn_bytes,
 });
 arb_struct!(AddressCheck {
     agent,

@@ -344,6 +344,7 @@ wire_struct!(BackendFacts {
     disk_condition,
     witness,
     names_reserve_bytes,
+    overdrawn_bytes,
 });
 wire_struct!(AddressCheck {
     agent,

@@ -251,6 +251,7 @@ fn heartbeat(
     for fact in &own {
         let old = term.facts.backends.get(&fact.backend);
         let old_bytes = old.map_or(0, |old| old.free_bytes);
+        short |= old.is_some_and(|old| fact.overdrawn_bytes < old.overdrawn_bytes);
         if let Some(backend) = term.index.sites().backend(fact.backend)
             && fact.free_bytes != old_bytes
         {

@@ -232,7 +232,7 @@ impl DiskWitnesses {
             (disk.reported, disk.ordered) = (reported, None);
             let is_behind = disk.is_behind(counted);
             if is_behind && disk.behind_since.is_none() {
-                tracing::warn!(backend = %backend.id, "the disk has stopped during a write, or is an older copy; its agent checks what it lacks");
+                tracing::warn!(backend = %backend.id, "the disk may lack its newest shards; its agent checks that");
             }
             disk.behind_since = is_behind.then(|| disk.behind_since.unwrap_or_else(Instant::now));
             self.news.send_replace(());

@@ -142,6 +142,8 @@ struct BackendRoom<'a> {
     /// The bytes that records have there.
     load_bytes: u64,
     free_bytes: u64,
+    /// What deletions must free before any of it becomes room.
+    overdrawn_bytes: u64,
     kept: KeptBytes,
     delays_deletions: bool,
 }
@@ -150,9 +152,15 @@ impl BackendRoom<'_> {
     /// The free bytes if the backends in `giving` delete their copies up to the need `most`.
     fn free_bytes(&self, giving: &BTreeSet<BackendId>, most: CopyNeed) -> u64 {
         match giving.contains(&self.backend.id) {
-            true => self.free_bytes.saturating_add(self.kept.up_to(most)),
-            false => self.free_bytes,
+            true => self.free_bytes_without(most),
+            false => self.free_bytes.saturating_sub(self.overdrawn_bytes),
         }
+    }
+
+    /// The free bytes if this backend deletes its copies up to the need `most`.
+    fn free_bytes_without(&self, most: CopyNeed) -> u64 {
+        let freed_bytes = self.free_bytes.saturating_add(self.kept.up_to(most));
+        freed_bytes.saturating_sub(self.overdrawn_bytes)
     }
 }
 
@@ -186,6 +194,7 @@ impl<'a> RoomOnBackends<'a> {
                 backend,
                 load_bytes,
                 free_bytes: free_bytes.saturating_add(coming_bytes),
+                overdrawn_bytes: reported.map_or(0, |reported| reported.overdrawn_bytes),
                 kept: queue.kept,
                 delays_deletions: delayed.is_some(),
             });
@@ -334,8 +343,8 @@ impl<'a> RoomOnBackends<'a> {
         }
         let offered = Vec::from_iter(self.usable(volume).filter(|one| answers(one.backend)).map(
             |one| {
-                let bytes = (one.load_bytes + one.kept.up_to(most))
-                    .saturating_add(one.free_bytes)
+                let bytes = (one.load_bytes)
+                    .saturating_add(one.free_bytes_without(most))
                     .saturating_sub(self.index.names_reserve_bytes(one.backend));
                 self.index.sites().sized(one.backend, bytes)
             },

@@ -117,7 +117,8 @@ impl World {
                 is_starting: self.starting.contains(&b.id),
                 is_resting: self.resting.contains(&b.id),
                 used_bytes: self.used_bytes(b.id),
-                free_bytes: b.capacity_bytes - self.used_bytes(b.id),
+                free_bytes: b.capacity_bytes.saturating_sub(self.used_bytes(b.id)),
+                overdrawn_bytes: self.used_bytes(b.id).saturating_sub(b.capacity_bytes),
                 ..BackendFacts::default()
             });
             let facts = facts.collect();

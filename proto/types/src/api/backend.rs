@@ -148,6 +148,10 @@ pub struct BackendFacts {
     /// versions.
     #[serde(default)]
     pub names_reserve_bytes: u64,
+    /// The bytes that deletions must free before the backend has room again, because other files have taken the reserve
+    /// of its store. It is 0 from attached 0-dbs and older agents.
+    #[serde(default)]
+    pub overdrawn_bytes: u64,
 }
 
 /// What an agent has seen of a disk since it started, in the last 30 days at most.

@@ -74,11 +74,16 @@ pub(super) fn fit_to_disk(options: &EngineOptions, disk_bytes: u64) -> EngineOpt
     }
 }
 
+/// The most that compaction copies from a datafile of this size.
+const fn live_bytes_max(total_bytes: u64) -> u64 {
+    total_bytes / 8 * 7
+}
+
 /// True if compacting a datafile is worth it. `short`: disk space is short and no history is left
 /// to drop.
 pub(super) fn is_worth_compacting(usage: &FileUsage, short: bool) -> bool {
     if short {
-        usage.live_bytes <= usage.total_bytes / 8 * 7
+        usage.live_bytes <= live_bytes_max(usage.total_bytes)
     } else {
         usage.live_bytes * 2 <= usage.total_bytes
     }
@@ -168,6 +173,17 @@ impl DatafileStore {
         let free = self.last_free_bytes.load(Ordering::Relaxed);
         // A datafile without live entries is removed without copying.
         bytes == 0 || bytes + OUTPUT_BYTES + self.deletion_reserve() <= free
+    }
+
+    /// See [`super::Namespace::overdrawn_bytes`].
+    pub(super) fn overdrawn_bytes(&self) -> u64 {
+        let free = self.free_for_sets(&self.copied_bytes);
+        let copy_bytes = live_bytes_max(self.datafile_bytes);
+        match copy_bytes + OUTPUT_BYTES + self.deletion_reserve() <= free {
+            true => self.reserve_bytes.saturating_sub(free),
+            // Only a datafile without live entries can go. A run of deleted entries of this size contains one.
+            false => self.reserve_bytes.max(2 * self.datafile_bytes),
+        }
     }
 
     /// Space that compaction leaves for deletions.

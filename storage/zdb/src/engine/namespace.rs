@@ -387,6 +387,12 @@ impl Namespace {
         self.shared.store.state.read().index.volume_bytes(prefix)
     }
 
+    /// The bytes that must be deleted before a SET gets any room, because other files have taken the reserve.
+    #[doc(hidden)]
+    pub fn overdrawn_bytes(&self) -> u64 {
+        self.shared.store.overdrawn_bytes()
+    }
+
     /// Current usage of the quota and the disk.
     pub fn usage(&self) -> Result<Usage, EngineError> {
         let store = &self.shared.store;

@@ -337,6 +337,24 @@ fn a_home_keeps_its_deleted_files_if_it_could_take_only_a_part_of_the_new_ones()
     assert_eq!(world.safe_state().unwrap().time_ms, Some(old_ms));
 }
 
+/// The copies gave way, but only refilled the reserve of the store, which other files had taken.
+#[test]
+fn needed_copies_stay_if_other_files_would_get_their_room() {
+    for (overdrawn, kept) in [(2 * PERCENT, &[1, 2, 3][..]), (PERCENT / 8, &[])] {
+        let (mut world, _) = with_deleted_files(3 * PERCENT, &AT_BOTH);
+        let used = AT_LOC2.map(|id| (BackendId(id), CAPACITY_BYTES + overdrawn));
+        world.used.extend(used);
+        world.skip(HOUR_MS);
+        world.pause_repairs(false);
+        for _ in 0..2 {
+            world.index.retry_blocked();
+            world.skip(0);
+        }
+        assert_eq!(world.kept_on(3), kept);
+        assert_eq!(world.well(), kept.is_empty());
+    }
+}
+
 /// The checkpoints of months would use up the reserve for names.
 #[test]
 fn a_full_home_keeps_only_the_names_of_the_safe_state_and_of_the_present() {
