@@ -408,17 +408,33 @@ impl VolumeStore {
         let datafile_bytes = self.local.settings().datafile_bytes;
         let waiting = self.waiting_write.bytes();
         match waiting.and_then(|bytes| Some((bytes, self.backends.plain_room(self.geometry())?))) {
-            Some((bytes, room)) => {
-                bytes.saturating_add(unpushed_bytes + room.reserve_bytes(datafile_bytes))
-            }
+            Some((bytes, room)) => self.needed_bytes(bytes, room),
             None if is_push_blocked => unpushed_bytes.min(datafile_bytes),
             None => 0,
         }
     }
 
+    /// The room that the backends must have to accept a write of this size.
+    fn needed_bytes(&self, bytes: u64, room: VolumeSpace) -> u64 {
+        let reserve_bytes = room.reserve_bytes(self.local.settings().datafile_bytes);
+        bytes.saturating_add(self.local.unpushed_bytes() + reserve_bytes)
+    }
+
+    /// Whether a write fits once the shards that wait for deletion are gone. However few they are, needed copies go only
+    /// if a write asks for their room.
+    fn fits_after_deletions(&self, bytes: u64) -> bool {
+        let (deleting_bytes, _) = self.backends.returning_room(self.geometry());
+        let room = self.backends.plain_room(self.geometry());
+        room.is_some_and(|room| {
+            deleting_bytes > 0
+                && room.left_bytes.saturating_add(deleting_bytes) >= self.needed_bytes(bytes, room)
+        })
+    }
+
     /// Returns the error for a write that the backends have no space for, and asks for space if any can be freed.
     fn refuse_write(&self, bytes: u64) -> StoreError {
-        let returns = self.returning_bytes() > reserve_bytes(self.file_bytes());
+        let returns = self.returning_bytes() > reserve_bytes(self.file_bytes())
+            || self.fits_after_deletions(bytes);
         if returns || self.backends.delays_deletions() {
             self.waiting_write.note_refused(bytes);
             self.local.ask_for_room();

@@ -90,7 +90,11 @@ fn a_cluster_that_is_nine_tenths_full_keeps_writing_during_an_outage() {
             let free = shell(cluster.base(), "df --output=avail -B 1M mnt | tail -1");
             qsfs_jepsen_tests::wait::holds(free.trim().parse::<u64>().unwrap() > 21, free)
         });
-        shell(cluster.base(), "head -c 19M /dev/urandom >> mnt/old");
+        // Small writes would make journals whose reserve takes a third of the last tenth of these tiny backends.
+        shell(
+            cluster.base(),
+            "dd if=/dev/urandom bs=1M count=19 iflag=fullblock >> mnt/old",
+        );
         cluster.sync_in_full();
     }
     let full = cluster.binary().wait_status("the usage", |status| {
