@@ -414,14 +414,20 @@ impl VolumeStore {
         }
     }
 
+    /// Whether the backends can take names of this size, after all that is not pushed yet.
+    pub(crate) fn has_room_for_names(&self, bytes: u64) -> bool {
+        let room = self.backends.plain_room_with_reserve(self.geometry());
+        room.is_none_or(|room| room.left_bytes >= bytes.saturating_add(self.local.unpushed_bytes()))
+    }
+
     /// The room that the backends must have to accept a write of this size.
     fn needed_bytes(&self, bytes: u64, room: VolumeSpace) -> u64 {
         let reserve_bytes = room.reserve_bytes(self.local.settings().datafile_bytes);
         bytes.saturating_add(self.local.unpushed_bytes() + reserve_bytes)
     }
 
-    /// Whether a write fits once the shards that wait for deletion are gone. However few they are, needed copies go only
-    /// if a write asks for their room.
+    /// Whether a write fits once the shards that wait for deletion are gone. However few they are, needed copies go
+    /// only if a write asks for their room.
     fn fits_after_deletions(&self, bytes: u64) -> bool {
         let (deleting_bytes, _) = self.backends.returning_room(self.geometry());
         let room = self.backends.plain_room(self.geometry());

@@ -197,8 +197,12 @@ impl Mount {
             .deferred
             .missing_bytes()
             .unwrap_or(local_checkpoint_bytes);
-        checkpoint::due(journal_bytes, checkpoint_bytes)
-            || checkpoint::due_by_count(meta.len() as u64, checkpoint_bytes)
+        let is_due = checkpoint::due(journal_bytes, checkpoint_bytes)
+            || checkpoint::due_by_count(meta.len() as u64, checkpoint_bytes);
+        // All later journals would wait behind a checkpoint that does not fit, also those of the deletions that make
+        // room. The rows of a new file take up to twice as much as its records.
+        let most_bytes = checkpoint_bytes.saturating_add(journal_bytes.saturating_mul(2));
+        is_due && self.compaction.volume_store.has_room_for_names(most_bytes)
     }
 
     /// Notes that the local state was compared with these records of metad. `began_anew` is the epoch at which the

@@ -105,3 +105,36 @@ async fn acknowledged_contents_are_pushed_to_the_last_backend_with_room() {
     assert_eq!(session.mount.client_report().at_risk_bytes, 0);
     session.stop().await;
 }
+
+/// The journals of all deletions waited behind a routine checkpoint that did not fit.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_routine_checkpoint_waits_until_it_fits() {
+    let cluster = FakeCluster::new("1+1", 1, 1);
+    let temp = tempfile::tempdir().unwrap();
+    let session = begin(&cluster, temp.path()).await;
+    let recover_from = || cluster.volume_now().head.recover_from;
+    let leave_free = async |free_bytes| {
+        let facts = |_| BackendFacts {
+            free_bytes,
+            ..BackendFacts::default()
+        };
+        report_free(&cluster, &session, facts).await;
+    };
+    write(&session, "first", &[]);
+    sync(&session).await.unwrap();
+    let first = recover_from();
+    leave_free(1_000).await;
+    for number in 0..140 {
+        write(&session, &number.to_string(), &[]);
+        sync(&session).await.unwrap();
+    }
+    assert_eq!(recover_from(), first);
+    leave_free(1 << 40).await;
+    until("a checkpoint", async || {
+        write(&session, "last", &[]);
+        sync(&session).await.unwrap();
+        recover_from() > first
+    })
+    .await;
+    session.stop().await;
+}
