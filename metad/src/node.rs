@@ -329,6 +329,7 @@ async fn serve(
 ) -> Result<(), NodeError> {
     let authority_key = authority.key_pem().clone();
     let searching_authority = CertificateAuthority::from_pem(authority.ca_pem(), &authority_key)?;
+    let checking_authority = CertificateAuthority::from_pem(authority.ca_pem(), &authority_key)?;
     let asking_authority = CertificateAuthority::from_pem(authority.ca_pem(), &authority_key)?;
     let takeovers = TakeoverWatch {
         core,
@@ -362,6 +363,13 @@ async fn serve(
         identity: identity.clone(),
     };
     tokio::spawn(stop.clone().run_until_cancelled_owned(clocks.run()));
+    let kept_copies = witnesses::kept_copies::KeptCopyCheck {
+        consensus: consensus.clone(),
+        memory: Arc::clone(&memory),
+        authority: checking_authority,
+        due: Arc::clone(&core.network.witnesses.copies_due),
+    };
+    tokio::spawn(stop.clone().run_until_cancelled_owned(kept_copies.run()));
     let search = planning::shard_search::ShardSearch {
         consensus: consensus.clone(),
         memory: Arc::clone(&memory),

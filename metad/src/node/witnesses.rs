@@ -6,12 +6,14 @@
 //! - `position`: a place in the history, and whether this node has it
 //! - `inquiry`: asks the witnesses at the start, and tells the owner what to do
 //! - `disks`: the leader judges and renews the positions on the disks, which also shows a disk that has gone back
+//! - `kept_copies`: finds the shards without a record that such a disk lacks
 //! - `went_back`: the objection of a witness, and the file that keeps it
 //!
 //! An objection only stops the node. It deletes and replaces nothing, and a new start of the cluster ends it.
 
 pub(crate) mod disks;
 pub(crate) mod inquiry;
+pub(crate) mod kept_copies;
 pub(crate) mod position;
 pub(crate) mod went_back;
 
@@ -22,7 +24,7 @@ use position::PositionKey;
 use qsfs_proto::status::Finding;
 use std::collections::BTreeSet;
 use std::sync::{Arc, OnceLock};
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 use went_back::Objection;
 
 /// What this node has heard from the witnesses. Clones share it.
@@ -32,6 +34,8 @@ pub(crate) struct Witnesses {
     /// The peers whose history this node has compared with its own since it last lost contact with them.
     compared: Arc<Mutex<BTreeSet<u64>>>,
     key: Arc<OnceLock<PositionKey>>,
+    /// Wakes the check of `kept_copies`.
+    pub(crate) copies_due: Arc<Notify>,
     metrics: Arc<OnceLock<watch::Receiver<RaftMetrics<u64, BasicNode>>>>,
 }
 

@@ -17,7 +17,7 @@ use crate::state::command::Command;
 use crate::state::kv::KvError;
 use crate::state_machine::StateMachine;
 use qsfs_proto::api::{AgentOrder, Backend, BackendFacts, Intent, Verdict};
-use qsfs_proto::internal::{DiskCheck, DiskWitness, PositionOrder};
+use qsfs_proto::internal::{DatafileSpan, DiskCheck, DiskWitness, PositionOrder};
 use qsfs_zstor::id::{AgentId, BackendId, LocationName, MetadId};
 use qsfs_zstor::random::os_random;
 use std::collections::BTreeMap;
@@ -60,6 +60,14 @@ pub(super) fn describe(backend: &Backend) -> String {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Objected;
 
+/// The copies without a record that a disk may lack.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct UncheckedCopies {
+    since: Instant,
+    /// If this is not empty, they belong to these datafiles.
+    pub(super) only: Vec<DatafileSpan>,
+}
+
 /// What the leader knows of one disk.
 #[derive(Debug, Clone)]
 struct WitnessDisk {
@@ -74,6 +82,8 @@ struct WitnessDisk {
     highest: StoreCount,
     /// Since when the disk may lack shards.
     behind_since: Option<Instant>,
+    /// They are checked after the agent's check, because a record can be released during that.
+    unchecked: Option<UncheckedCopies>,
     /// Whether the disk has got a label that is newer than its position.
     has_newer_label: bool,
     /// When an order was sent that the reports do not show yet.
@@ -101,8 +111,15 @@ impl WitnessDisk {
     }
 
     fn counts_as_starting(&self, verdict: Verdict, now: Instant) -> bool {
-        let behind_since = self.behind_since.filter(|_| self.is_healthy);
-        behind_since.is_some_and(|since| verdict != Verdict::Up || now >= since + QUICK_CHECK)
+        let since = self.checked_since().filter(|_| self.is_healthy);
+        since.is_some_and(|since| verdict != Verdict::Up || now >= since + QUICK_CHECK)
+    }
+
+    /// Since when the agent or the leader checks the disk.
+    fn checked_since(&self) -> Option<Instant> {
+        // A disk that its agent has checked must return, even if this node cannot reach it.
+        let unchecked = self.unchecked.as_ref().map(|unchecked| unchecked.since);
+        (self.behind_since).or(unchecked.filter(|since| since.elapsed() < HOLD_MAX))
     }
 
     fn next_step(&self, counted: StoreCount, is_urgent: bool, now: Instant) -> Option<DiskStep> {
@@ -205,6 +222,7 @@ impl DiskWitnesses {
             stores: StoreCount::default(),
             highest: StoreCount::default(),
             behind_since: None,
+            unchecked: None,
             has_newer_label: false,
             ordered: None,
             written: None,
@@ -239,6 +257,9 @@ impl DiskWitnesses {
         }
         (disk.agent, disk.is_at_home) = (backend.agent, is_at_home);
         disk.is_healthy = facts.healthy && backend.intent != Intent::Retire;
+        if disk.unchecked.is_some() && disk.behind_since.is_none() {
+            self.witnesses.copies_due.notify_one();
+        }
         if disk.counts_as_starting(backend.verdict, Instant::now()) {
             (facts.healthy, facts.is_starting) = (false, true);
             MAY_BE_OLD.clone_into(&mut facts.problem);
@@ -279,6 +300,17 @@ impl DiskWitnesses {
                 true => (self.machine).read(|state| state.stored_since(*backend, disk.stores))?,
                 false => Vec::new(),
             };
+            if let Some(since) = disk.behind_since.filter(|_| check_first) {
+                // An earlier opening of the disk may have lacked others.
+                let is_first = (disk.unchecked.as_ref())
+                    .is_none_or(|former| former.since == since && !former.only.is_empty());
+                let only = if is_first {
+                    check_only.clone()
+                } else {
+                    Vec::new()
+                };
+                disk.unchecked = Some(UncheckedCopies { since, only });
+            }
             let order = PositionOrder {
                 backend: *backend,
                 former,
@@ -289,6 +321,20 @@ impl DiskWitnesses {
             orders.push((disk.agent, order));
         }
         Ok(orders)
+    }
+
+    /// The disks that their agents have checked, and whose copies without a record are next.
+    pub(super) fn unchecked_copies(&self) -> Vec<(BackendId, UncheckedCopies)> {
+        let ready = self.disks.iter();
+        let ready = ready.filter(|(_, disk)| disk.is_healthy && disk.behind_since.is_none());
+        Vec::from_iter(ready.filter_map(|(id, disk)| Some((*id, disk.unchecked.clone()?))))
+    }
+
+    /// Ends the check of a disk, unless another one has begun.
+    pub(super) fn note_checked_copies(&mut self, backend: BackendId, checked: &UncheckedCopies) {
+        if let Some(disk) = self.disks.get_mut(&backend) {
+            disk.unchecked.take_if(|unchecked| unchecked == checked);
+        }
     }
 
     /// Notes that the disks of these agents have got a new label. So a change of the set-up has witnesses too.
@@ -335,7 +381,7 @@ pub(crate) fn hear(term: &mut LeaderTerm, facts: &mut [BackendFacts]) -> Result<
 /// Whether a disk may lack shards that the planner counts on.
 pub(crate) fn hold_deletions(term: &LeaderTerm) -> bool {
     let disks = term.witnesses.iter().flat_map(|all| all.disks.values());
-    let mut checks = disks.filter_map(|disk| disk.behind_since);
+    let mut checks = disks.filter_map(WitnessDisk::checked_since);
     checks.any(|since| since.elapsed() < HOLD_MAX)
 }
 
@@ -392,6 +438,7 @@ mod tests {
             stores: (0, 7),
             highest: (0, 7),
             behind_since: None,
+            unchecked: None,
             has_newer_label: false,
             ordered: None,
             written: None,

@@ -447,7 +447,8 @@ impl<K: Kv> State<K> {
     }
 
     /// Like [`Self::tombstones_due`], from behind one of its results.
-    pub(crate) fn tombstones_due_after(
+    #[doc(hidden)]
+    pub fn tombstones_due_after(
         &self,
         backend: BackendId,
         after: Option<(Place, u64)>,

@@ -437,3 +437,42 @@ fn old_copies_of_data_disks_are_repaired_without_a_scrub() {
         );
     }
 }
+
+/// The status called a state safe whose deleted photos the restored disks lacked, and a takeover went to that state.
+#[test]
+fn an_old_copy_of_a_disk_does_not_count_for_photos_that_were_deleted_since() {
+    let Some(mut household) = Household::start(HomeLayout::Two) else {
+        return;
+    };
+    add(&household.mount(), 0..2);
+    household.push();
+    let image = Image::take(household.machine(Par), DATA_DISKS);
+    add(&household.mount(), 2..4);
+    household.push();
+    household.wait_for_commit_note(Par);
+    household.power_off(Par);
+    household.wait_for_backends(Par, &["down", "lost"]);
+    household.run(Ams, "heal pause").ok();
+    (2..4).for_each(|number| Album::remove(&household.mount(), number));
+    add(&household.mount(), 4..6);
+    household.push();
+    wait_for("the release of the photos", || {
+        household.push();
+        let space = household.run(Ams, "gc photos --json").stdout;
+        let json: serde_json::Value = serde_json::from_str(&space).map_err(|_| space.clone())?;
+        let mut all = json["space"]["backends"].as_array().unwrap().iter();
+        holds(
+            all.any(|one| one["deleting_bytes"].as_u64() > Some(0)),
+            space,
+        )
+    });
+    let with_photos = wait_for("a safe state", || {
+        household.safe_state()["time_ms"].as_u64().ok_or("none")
+    });
+    image.restore(household.machine(Par));
+    household.power_on(Par, 100.0);
+    household.wait_for_backends(Par, &["up"]);
+    let safe = household.safe_state();
+    assert!(safe.is_object(), "repairs are paused");
+    assert!(safe["time_ms"].as_u64() < Some(with_photos), "{safe}");
+}
