@@ -439,7 +439,7 @@ fn show(
     {
         let kept = &unpushed.kept;
         let why = match kept.aside {
-            true => "kept aside because another client took over the volume",
+            true => "kept aside because another client took over the volume, or after damage",
             false => {
                 "the next mount pushes it, or keeps it aside if another client has written to the volume since"
             }

@@ -64,8 +64,8 @@ pub(super) fn total_bytes(kept: &[FencedDatafile]) -> u64 {
 pub(crate) fn summary(kept: &[FencedDatafile], state_dir: &Path) -> Option<String> {
     (!kept.is_empty()).then(|| {
         format!(
-            "{} datafiles ({}) were not pushed before another client took over the volume; the volume has only what \
-             had reached the tail. They are kept in {}",
+            "{} datafiles ({}) were not pushed before another client took over the volume, or before they were set \
+             aside; the volume has only what had reached the tail. They are kept in {}",
             kept.len(),
             units::bytes(total_bytes(kept)),
             StateDir::new(state_dir).aside().display()
