@@ -444,6 +444,11 @@ fn an_old_copy_of_a_disk_does_not_count_for_photos_that_were_deleted_since() {
     let Some(mut household) = Household::start(HomeLayout::Two) else {
         return;
     };
+    // The second home has room for all journals, but not for the last photos.
+    for disk in [3, 4] {
+        let line = format!("backend resize {disk} 16MiB --data @/data/agent --apply");
+        household.run(Par, &line).ok();
+    }
     add(&household.mount(), 0..2);
     household.push();
     let image = Image::take(household.machine(Par), DATA_DISKS);
@@ -452,27 +457,33 @@ fn an_old_copy_of_a_disk_does_not_count_for_photos_that_were_deleted_since() {
     household.wait_for_commit_note(Par);
     household.power_off(Par);
     household.wait_for_backends(Par, &["down", "lost"]);
-    household.run(Ams, "heal pause").ok();
-    (2..4).for_each(|number| Album::remove(&household.mount(), number));
-    add(&household.mount(), 4..6);
+    add(&household.mount(), 4..700);
     household.push();
+    (2..4).for_each(|number| Album::remove(&household.mount(), number));
     wait_for("the release of the photos", || {
         household.push();
         let space = household.run(Ams, "gc photos --json").stdout;
         let json: serde_json::Value = serde_json::from_str(&space).map_err(|_| space.clone())?;
-        let mut all = json["space"]["backends"].as_array().unwrap().iter();
-        holds(
-            all.any(|one| one["deleting_bytes"].as_u64() > Some(0)),
-            space,
-        )
+        let deleting = json["space"]["backends"][2]["deleting_bytes"].as_u64();
+        holds(deleting >= Some(ALBUM.photo_bytes as u64), space)
     });
+    let after_fire = |household: &Household| household.safe_state()["after_loss"][0].clone();
     let with_photos = wait_for("a safe state", || {
-        household.safe_state()["time_ms"].as_u64().ok_or("none")
+        after_fire(&household)["position"].as_u64().ok_or("none")
     });
     image.restore(household.machine(Par));
     household.power_on(Par, 100.0);
     household.wait_for_backends(Par, &["up"]);
-    let safe = household.safe_state();
-    assert!(safe.is_object(), "repairs are paused");
-    assert!(safe["time_ms"].as_u64() < Some(with_photos), "{safe}");
+    wait_for("the repair of the journals", || {
+        let (status, json) = household.status()?;
+        let repairs = status.resilver;
+        let lacks_room = (repairs.waiting_for).is_some_and(|text| text.starts_with("more disks"));
+        holds(
+            lacks_room && repairs.pending_shards + repairs.running == 0,
+            json,
+        )
+    });
+    let state = after_fire(&household);
+    let position = state["position"].as_u64();
+    assert!(position.is_some_and(|at| at < with_photos), "{state}");
 }
