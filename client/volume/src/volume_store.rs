@@ -414,10 +414,13 @@ impl VolumeStore {
         }
     }
 
-    /// Whether the backends can take names of this size, after all that is not pushed yet.
-    pub(crate) fn has_room_for_names(&self, bytes: u64) -> bool {
-        let room = self.backends.plain_room_with_reserve(self.geometry());
-        room.is_none_or(|room| room.left_bytes >= bytes.saturating_add(self.local.unpushed_bytes()))
+    /// The bytes of names that the backends can take after all that is not pushed yet, if that is known. Shards that
+    /// wait for deletion give way to a blocked push.
+    pub(crate) fn room_for_names(&self) -> Option<u64> {
+        let room = self.backends.plain_room_with_reserve(self.geometry())?;
+        let (deleting_bytes, _) = self.backends.returning_room(self.geometry());
+        let room_bytes = room.left_bytes.saturating_add(deleting_bytes);
+        Some(room_bytes.saturating_sub(self.local.unpushed_bytes()))
     }
 
     /// The room that the backends must have to accept a write of this size.

@@ -58,6 +58,22 @@ pub(crate) fn due_by_count(journals: u64, last_checkpoint_bytes: u64) -> bool {
     journals >= JOURNALS_MIN.max(last_checkpoint_bytes / JOURNAL_COST_BYTES)
 }
 
+/// Whether a checkpoint would take at most `room_bytes` once it is compressed.
+/// It reads no more rows than fit. Blocking.
+pub(crate) fn fits(namespace: &Namespace, room_bytes: u64) -> Result<bool, NamespaceError> {
+    let mut bytes = 0;
+    for batch in namespace.dump()? {
+        let batch = batch?;
+        let compressed = zstd::bulk::compress(&batch, 1);
+        bytes += compressed.map_or(batch.len(), |compressed| compressed.len()) as u64;
+        // The rest is for encryption and the headers of pieces.
+        if bytes + bytes / 16 > room_bytes {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}
+
 /// Abandons the checkpoint on drop, also after a panic, unless the checkpoint was handed to the store. This matters
 /// because the store seals no journal while a checkpoint is in progress.
 struct Abandon<'a>(Option<&'a LocalStore>);

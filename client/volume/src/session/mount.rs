@@ -200,9 +200,14 @@ impl Mount {
         let is_due = checkpoint::due(journal_bytes, checkpoint_bytes)
             || checkpoint::due_by_count(meta.len() as u64, checkpoint_bytes);
         // All later journals would wait behind a checkpoint that does not fit, also those of the deletions that make
-        // room. The rows of a new file take up to twice as much as its records.
+        // room. It is measured only if it may not fit: the rows of a file take up to twice as much as its records.
         let most_bytes = checkpoint_bytes.saturating_add(journal_bytes.saturating_mul(2));
-        is_due && self.compaction.volume_store.has_room_for_names(most_bytes)
+        is_due
+            && (self.compaction.volume_store.room_for_names()).is_none_or(|room_bytes| {
+                // The attempt to take the checkpoint reports rows that cannot be read.
+                most_bytes <= room_bytes
+                    || checkpoint::fits(self.namespace(), room_bytes).unwrap_or(true)
+            })
     }
 
     /// Notes that the local state was compared with these records of metad. `began_anew` is the epoch at which the

@@ -123,13 +123,14 @@ async fn a_routine_checkpoint_waits_until_it_fits() {
     write(&session, "first", &[]);
     sync(&session).await.unwrap();
     let first = recover_from();
-    leave_free(1_000).await;
+    leave_free(200).await;
     for number in 0..140 {
         write(&session, &number.to_string(), &[]);
         sync(&session).await.unwrap();
     }
     assert_eq!(recover_from(), first);
-    leave_free(1 << 40).await;
+    // This is less than the journals take, but enough for the checkpoint that replaces them.
+    leave_free(6_000).await;
     until("a checkpoint", async || {
         write(&session, "last", &[]);
         sync(&session).await.unwrap();
