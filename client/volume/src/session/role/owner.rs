@@ -17,7 +17,6 @@ use crate::tail::replicator::Replicator;
 use parking_lot::Mutex;
 use qsfs_fs::filesystem::{Caller, FsError};
 use qsfs_fs::namespace::{KeepRule, Time, WriterTerm};
-use qsfs_proto::api::{Intent, Verdict};
 use qsfs_tail::reader::MayDiscard;
 use qsfs_zstor::id::{DatafileId, Epoch};
 use std::sync::Arc;
@@ -291,18 +290,6 @@ impl Session {
         self.following.follower.lock().await.look(&view).await
     }
 
-    /// Whether this client has written the tail, and the owner has replaced all of its disks. A disk that is
-    /// only late may have changes that a restored state directory lacks.
-    fn is_own_tail_given_up(&self, view: &VolumeView) -> bool {
-        let log = &view.tail.log;
-        let mut members = log.segments.iter().flat_map(|segment| &segment.members);
-        log.writer == Some(self.terms.client)
-            && members.all(|id| {
-                let backend = self.context.backends.describe(*id);
-                backend.is_some_and(|it| it.verdict == Verdict::Lost && it.intent != Intent::Serve)
-            })
-    }
-
     async fn start_pushing(&self, view: &VolumeView) -> Result<(), MountError> {
         let context = &self.context;
         let mount = &self.mount;
@@ -318,7 +305,7 @@ impl Session {
             // The owner has chosen to go back to a safe state, whose tail the agents may have deleted long ago.
             _ if self.rollbacks.has_begun(view.tail.log.epoch) => MayDiscard::NotRequired,
             // Only a person may decide to lose data.
-            options if options.standby && !self.is_own_tail_given_up(view) => MayDiscard::Nothing,
+            options if options.standby => MayDiscard::Nothing,
             _ => MayDiscard::NotRequired,
         };
         let log = self

@@ -1,7 +1,7 @@
 //! Sessions with a tail.
 
 use super::*;
-use qsfs_proto::api::{FsyncMode, Intent, Verdict};
+use qsfs_proto::api::FsyncMode;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use std::collections::BTreeMap;
@@ -272,7 +272,7 @@ async fn a_tail_on_an_absent_disk_is_discarded_only_on_request() {
 
 /// Even the writer of a tail may lack its changes, because its state directory may come from an image.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_standby_waits_for_its_own_tail_until_the_disks_are_replaced() {
+async fn a_standby_waits_for_a_tail_that_it_has_written_itself() {
     let (cluster, base) = cluster();
     let standby = TailOptions {
         standby: true,
@@ -290,19 +290,6 @@ async fn a_standby_waits_for_its_own_tail_until_the_disks_are_replaced() {
     cluster.host_tails();
 
     let begun = Session::begin_with(taker(&cluster, &base, 1), standby).await;
-    if let Ok(session) = begun {
-        assert!(session.report().read_only);
-        kill(session).await;
-    }
+    assert!(begun.ok().is_none_or(|session| session.report().read_only));
     assert_eq!(cluster.metad().tail.log.segments, log.segments);
-
-    for backend in &mut cluster.metad().backends {
-        if log.segments[0].members.contains(&backend.id) {
-            (backend.intent, backend.verdict) = (Intent::Drain, Verdict::Lost);
-        }
-    }
-    let begun = Session::begin_with(taker(&cluster, &base, 1), standby).await;
-    let session = begun.unwrap();
-    assert!(!session.report().read_only);
-    assert_eq!(read(&session, "file").await.unwrap(), b"pushed");
 }
