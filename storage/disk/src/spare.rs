@@ -167,7 +167,8 @@ fn open(path: &Path, options: &mut OpenOptions) -> io::Result<File> {
 }
 
 fn read_all(file: &File) -> io::Result<Vec<u8>> {
-    let mut bytes = Vec::new();
+    // With room for nearly every file, the read does not begin in steps of a few bytes.
+    let mut bytes = Vec::with_capacity(8 << 10);
     file.take(FILE_BYTES_MAX + OVERHEAD_BYTES)
         .read_to_end(&mut bytes)?;
     Ok(bytes)
