@@ -391,23 +391,7 @@ async fn serve(
         data: dir.path().to_owned(),
     };
     tokio::spawn(stop.clone().run_until_cancelled_owned(backups.run()));
-    let usage = {
-        let service = Arc::clone(&service);
-        let path = dir.path().join(datadir::USAGE_FILE);
-        async move {
-            service
-                .usage
-                .keep(service.consensus().machine(), &path)
-                .await
-        }
-    };
-    tokio::spawn(stop.clone().run_until_cancelled_owned(usage));
-    let gauges = metrics::run(
-        Arc::clone(&service),
-        core.network.clone(),
-        identity.peer().clone(),
-    );
-    tokio::spawn(stop.clone().run_until_cancelled_owned(gauges));
+    spawn_statistics(core, dir, identity, &service, &stop);
     let leader_contact = inbound.elections().leader_contact().clone();
     tracing::info!(metad = %node.id, name = %node.name, listen = %node.listen, "metad serves");
     qsfs_proto::process::notify_ready();
@@ -434,6 +418,33 @@ async fn serve(
         }
     }
     ended
+}
+
+/// Keeps the history of the usage and the metrics until `stop` is cancelled.
+fn spawn_statistics(
+    core: &Core,
+    dir: &DataDir,
+    identity: &LiveIdentity,
+    service: &Arc<Service>,
+    stop: &CancellationToken,
+) {
+    let usage = {
+        let service = Arc::clone(service);
+        let path = dir.path().join(datadir::USAGE_FILE);
+        async move {
+            service
+                .usage
+                .keep(service.consensus().machine(), &path)
+                .await
+        }
+    };
+    tokio::spawn(stop.clone().run_until_cancelled_owned(usage));
+    let gauges = metrics::run(
+        Arc::clone(service),
+        core.network.clone(),
+        identity.peer().clone(),
+    );
+    tokio::spawn(stop.clone().run_until_cancelled_owned(gauges));
 }
 
 /// Returns the reason when the node can no longer run, for example after a disk failure.
