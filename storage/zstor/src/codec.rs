@@ -16,6 +16,8 @@ mod galois;
 mod layout;
 mod message;
 mod object;
+pub(crate) mod parity_check;
+pub(crate) mod proof;
 mod read_plan;
 mod recover;
 mod reed_solomon;
@@ -31,6 +33,7 @@ pub use layout::{
 };
 pub use message::MessagePlace;
 pub use object::{CHUNKS_MAX, OBJECT_VERSION, ObjectError, ObjectHeader};
+pub use proof::MemoryError;
 pub use read_plan::{PieceRef, ReadPlan, TooFewShards};
 pub use recover::{RecoverError, RecoveredStripe, record_from_pieces};
 pub use reed_solomon::{CoderError, StripeCoder};

@@ -1,8 +1,11 @@
 //! What the other crates of QSFS need from this one. It is not offered to other programs, and may change at any time.
 
+pub use crate::codec::parity_check::ParityCheck;
+pub use crate::codec::proof::{ObjectSum, PieceSums, ProvenEncoder};
 pub use crate::codec::remains::StripeRemains;
 pub use crate::codec::spare_buffers::{SharedSpareBuffers, SpareBuffers};
 pub use crate::key::RetiredKeys;
+pub use crate::piece::is_damaged_piece;
 pub use crate::placement::advice::{WantedDisk, advised_policy};
 pub use crate::placement::capacity::DiskShares;
 pub use crate::placement::choose::place;

@@ -6,8 +6,11 @@
 //! Invariants: [`VolumeKey`] implements neither `Debug` nor `Display` nor `Serialize`; keys are zeroized when dropped,
 //! and so is the expanded AES key inside AWS-LC.
 
+mod secret;
+
 use crate::id::{DatafileId, Epoch, KeyId, Salt, Stream, VolumeId};
 use crate::piece::array;
+use secret::VotedSecret;
 use zeroize::Zeroizing;
 
 /// Context of the AES-256-GCM key of one encoding attempt. It must never be used for anything else.
@@ -29,9 +32,9 @@ pub const VOLUME_KEY_BYTES: usize = 32;
 /// After a rotation it also holds the former secrets, which open what was stored before.
 #[derive(Clone)]
 pub struct VolumeKey {
-    current: Zeroizing<[u8; VOLUME_KEY_BYTES]>,
+    current: VotedSecret,
     /// The secrets from before rotations, the oldest first.
-    former: Zeroizing<Vec<[u8; VOLUME_KEY_BYTES]>>,
+    former: Vec<VotedSecret>,
     retired: RetiredKeys,
 }
 
@@ -49,32 +52,38 @@ pub struct RetiredKeys {
 impl VolumeKey {
     /// Draws a new key.
     pub fn generate(rng: &mut impl rand::CryptoRng) -> Self {
-        let mut key = Self::from_bytes([0; VOLUME_KEY_BYTES]);
-        rng.fill_bytes(key.current.as_mut());
-        key
+        let mut bytes = Zeroizing::new([0; VOLUME_KEY_BYTES]);
+        rng.fill_bytes(bytes.as_mut());
+        Self::from_bytes(*bytes)
     }
 
     /// Wraps a key that was read from a recovery kit. The caller zeroizes its own copy.
     pub fn from_bytes(bytes: [u8; VOLUME_KEY_BYTES]) -> Self {
         Self {
-            current: Zeroizing::new(bytes),
-            former: Zeroizing::default(),
+            current: VotedSecret::new(&Zeroizing::new(bytes)),
+            former: Vec::new(),
             retired: RetiredKeys::default(),
         }
     }
 
     /// The raw key. Only the recovery kit may contain it.
     pub fn expose(&self) -> &[u8; VOLUME_KEY_BYTES] {
-        &self.current
+        self.current.get()
+    }
+
+    /// Repairs secrets in which a bit has flipped, and returns whether there were any. Until then, they are outvoted.
+    #[doc(hidden)]
+    pub fn repair(&mut self) -> bool {
+        let secrets = self.former.iter_mut().chain([&mut self.current]);
+        secrets.map(VotedSecret::repair).filter(|was| *was).count() > 0
     }
 
     /// The key after a rotation to the secret of `next`.
     #[must_use]
     pub fn rotated(&self, next: &Self) -> Self {
-        let former = [&self.former[..], std::slice::from_ref(self.expose())].concat();
         Self {
             current: next.current.clone(),
-            former: Zeroizing::new(former),
+            former: [&self.former[..], std::slice::from_ref(&self.current)].concat(),
             retired: self.retired,
         }
     }
@@ -125,8 +134,8 @@ impl VolumeKey {
 
     /// Each secret as a key of its own, from the oldest to the current one.
     pub fn generations(&self) -> impl DoubleEndedIterator<Item = Self> + '_ {
-        let secrets = self.former.iter().chain([self.expose()]);
-        secrets.map(|secret| Self::from_bytes(*secret))
+        let secrets = self.former.iter().chain([&self.current]);
+        secrets.map(|secret| Self::from_bytes(*secret.get()))
     }
 
     /// The id of this key if it replaces the key with the id `former`. Because ids form a chain, a kit need not list

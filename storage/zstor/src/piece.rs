@@ -342,6 +342,21 @@ pub fn verify_piece(value: &[u8]) -> Result<(PieceHeader, &[u8]), PieceError> {
     Ok((header, payload))
 }
 
+/// Whether a value was made as a piece, but does not verify or has another key. Other values, and pieces of a later
+/// version, cannot be judged.
+#[doc(hidden)]
+pub fn is_damaged_piece(key: &[u8], value: &[u8]) -> bool {
+    match verify_piece(value) {
+        Ok((header, _)) => header.key().to_bytes() != key,
+        Err(PieceError::Version(_)) => false,
+        // The damage may be in the magic itself.
+        Err(_) => {
+            let equal = MAGIC.iter().zip(value).filter(|(own, found)| own == found);
+            equal.count() >= MAGIC.len() - 1
+        }
+    }
+}
+
 /// The `N` bytes at `at`. Panics when they are not within `bytes`.
 pub(crate) fn array<const N: usize>(bytes: &[u8], at: usize) -> [u8; N] {
     bytes[at..at + N]

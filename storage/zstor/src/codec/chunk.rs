@@ -190,6 +190,17 @@ impl ChunkSealer {
         Ok(entries)
     }
 
+    /// Whether the expanded key that has sealed all chunks so far is still the one for `key` and `ids`.
+    #[doc(hidden)]
+    pub fn has_key(&self, key: &VolumeKey, ids: &ObjectIds) -> bool {
+        // The probe is long enough to use all tables of the cipher. No chunk has its nonce, and it is not stored.
+        let tag = |aead: &LessSafeKey| {
+            aead.seal_in_place_separate_tag(nonce(u32::MAX), Aad::empty(), &mut [0; 4 << 10])
+        };
+        let tags = tag(&self.aead).ok().zip(tag(&aead_key(key, ids)).ok());
+        tags.is_some_and(|(used, fresh)| used.as_ref() == fresh.as_ref())
+    }
+
     /// Writes the sealed chunk to the start of `out`, which has room for the plaintext and a tag.
     fn seal_chunk(
         &self,

@@ -57,14 +57,22 @@ impl Kernel {
 
     /// Sets `output` to `factor * input`. Panics if their lengths differ.
     pub(super) fn multiply(self, factor: u8, input: &[u8], output: &mut [u8]) {
-        let done = self.whole_blocks::<false>(factor, input, output);
+        let done = self.whole_blocks::<false>(&Products::of(factor), input, output);
         galois_8::mul_slice(factor, &input[done..], &mut output[done..]);
     }
 
     /// Adds `factor * input` to `output`. Panics if their lengths differ.
     pub(super) fn multiply_add(self, factor: u8, input: &[u8], output: &mut [u8]) {
-        let done = self.whole_blocks::<true>(factor, input, output);
+        let done = self.whole_blocks::<true>(&Products::of(factor), input, output);
         galois_8::mul_slice_xor(factor, &input[done..], &mut output[done..]);
+    }
+
+    /// Prepares multiplications that use no table of the library.
+    pub(super) fn computed(self, factor: u8) -> ComputedFactor {
+        ComputedFactor {
+            kernel: self,
+            products: Products::by(|byte| product(factor, byte)),
+        }
     }
 
     /// Processes what vector instructions can, and returns the number of these bytes.
@@ -72,7 +80,12 @@ impl Kernel {
         unsafe_code,
         reason = "code for optional instructions has no safe caller"
     )]
-    fn whole_blocks<const ADD: bool>(self, factor: u8, input: &[u8], output: &mut [u8]) -> usize {
+    fn whole_blocks<const ADD: bool>(
+        self,
+        products: &Products,
+        input: &[u8],
+        output: &mut [u8],
+    ) -> usize {
         assert_eq!(input.len(), output.len(), "lengths of input and output");
         let input = input.as_chunks().0;
         let output = output.as_chunks_mut().0;
@@ -86,8 +99,37 @@ impl Kernel {
             Instructions::Portable => return 0,
         };
         // SAFETY: `available` has found the instructions of this kernel in the processor.
-        unsafe { kernel(&Products::of(factor), input, output) };
+        unsafe { kernel(products, input, output) };
         input.len() * BLOCK_BYTES
+    }
+}
+
+/// Multiplies two bytes by shifts, without a table.
+pub(super) fn product(mut factor: u8, other: u8) -> u8 {
+    let mut result = 0;
+    for bit in 0..8 {
+        result ^= factor * ((other >> bit) & 1);
+        factor = (factor << 1) ^ ((factor >> 7) * 0x1d);
+    }
+    result
+}
+
+/// A factor whose products come from [`product`].
+pub(super) struct ComputedFactor {
+    kernel: Kernel,
+    products: Products,
+}
+
+impl ComputedFactor {
+    /// Like [`Kernel::multiply_add`].
+    pub(super) fn multiply_add(&self, input: &[u8], output: &mut [u8]) {
+        let Products { low, high } = &self.products;
+        let done = self
+            .kernel
+            .whole_blocks::<true>(&self.products, input, output);
+        for (input, output) in input[done..].iter().zip(&mut output[done..]) {
+            *output ^= low[usize::from(input & 0x0f)] ^ high[usize::from(input >> 4)];
+        }
     }
 }
 
@@ -99,11 +141,15 @@ struct Products {
 
 impl Products {
     fn of(factor: u8) -> Self {
+        Self::by(|byte| galois_8::mul(factor, byte))
+    }
+
+    fn by(multiply: impl Fn(u8) -> u8) -> Self {
         let mut low = [0; 16];
         let mut high = [0; 16];
         for half in 0..16 {
-            low[usize::from(half)] = galois_8::mul(factor, half);
-            high[usize::from(half)] = galois_8::mul(factor, half << 4);
+            low[usize::from(half)] = multiply(half);
+            high[usize::from(half)] = multiply(half << 4);
         }
         Self { low, high }
     }
@@ -241,6 +287,9 @@ mod tests {
             let mut output = framed(before);
             kernel.multiply_add(factor, input, &mut output[inside.clone()]);
             assert_eq!(output, framed(&sums), "{kernel:?} adds");
+            let mut computed = framed(before);
+            (kernel.computed(factor)).multiply_add(input, &mut computed[inside.clone()]);
+            assert_eq!(computed, output, "{kernel:?} adds without tables");
             kernel.multiply(factor, input, &mut output[inside.clone()]);
             assert_eq!(output, framed(&products), "{kernel:?} multiplies");
         }

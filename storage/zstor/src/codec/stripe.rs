@@ -288,8 +288,20 @@ impl StripeEncoder {
         &self,
         row: u32,
         is_wanted: impl Fn(usize) -> bool,
-        mut read: impl FnMut(u64, &mut [u8]) -> Result<(), E>,
+        read: impl FnMut(u64, &mut [u8]) -> Result<(), E>,
     ) -> Result<Vec<EncodedPiece>, E> {
+        let mut values = self.fill_row(row, &is_wanted, read)?;
+        let headers = self.hash_row(row, &is_wanted, &mut values);
+        Ok(self.pieces_of(headers, values))
+    }
+
+    /// Returns the values of all shards, without their headers. They have parity only if any of it is wanted.
+    pub(super) fn fill_row<E>(
+        &self,
+        row: u32,
+        is_wanted: &impl Fn(usize) -> bool,
+        mut read: impl FnMut(u64, &mut [u8]) -> Result<(), E>,
+    ) -> Result<Vec<Vec<u8>>, E> {
         let layout = &self.stripe.layout;
         assert!(row < self.rows(), "no row {row}");
         let k = layout.geometry().data();
@@ -318,20 +330,42 @@ impl StripeEncoder {
             .iter_mut()
             .map(|value| &mut value[PIECE_HEADER_BYTES..])
             .collect();
-        if (k..layout.geometry().total()).any(&is_wanted) {
+        if (k..layout.geometry().total()).any(is_wanted) {
             self.coder.parity(&inputs, &mut outputs);
         }
+        Ok(values)
+    }
+
+    /// Writes the headers of the wanted values, and returns them by shard.
+    pub(super) fn hash_row(
+        &self,
+        row: u32,
+        is_wanted: &impl Fn(usize) -> bool,
+        values: &mut [Vec<u8>],
+    ) -> Vec<Option<PieceHeader>> {
+        let finish = |(shard, value): (u32, &mut Vec<u8>)| {
+            is_wanted(shard as usize).then(|| finish_piece(&self.stripe, shard, row, value))
+        };
+        (0..).zip(values).map(finish).collect()
+    }
+
+    /// Returns the values that have a header, and keeps the buffers of the others.
+    pub(super) fn pieces_of(
+        &self,
+        headers: Vec<Option<PieceHeader>>,
+        values: Vec<Vec<u8>>,
+    ) -> Vec<EncodedPiece> {
         let mut pieces = Vec::new();
-        for (shard, mut value) in (0_u32..).zip(values) {
-            match is_wanted(shard as usize) {
-                true => pieces.push(EncodedPiece {
-                    header: finish_piece(&self.stripe, shard, row, &mut value),
+        for (header, value) in headers.into_iter().zip(values) {
+            match header {
+                Some(header) => pieces.push(EncodedPiece {
+                    header,
                     value: self.buffers.lend(value),
                 }),
-                false => self.buffers.give_back(value),
+                None => self.buffers.give_back(value),
             }
         }
-        Ok(pieces)
+        pieces
     }
 }
 
@@ -351,6 +385,10 @@ impl ShardHashes {
             stripe: *stripe,
             pieces,
         }
+    }
+
+    pub(super) const fn stripe(&self) -> &Stripe {
+        &self.stripe
     }
 
     /// Adds a piece. Panics when it belongs to another stripe.
