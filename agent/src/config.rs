@@ -10,7 +10,7 @@ use crate::metad::claims;
 use nix::fcntl::{Flock, FlockArg};
 use qsfs_disk::atomic_file::{self, FileMode};
 use qsfs_disk::internal::OwnerGuard;
-use qsfs_disk::{repair_notes, spare};
+use qsfs_disk::{memory_errors, repair_notes, spare};
 use qsfs_proto::api::{BackendAddress, Secret};
 use qsfs_zstor::id::{AgentId, BackendId, ClusterId, LocationName, NodeName};
 use serde::{Deserialize, Serialize};
@@ -93,6 +93,7 @@ impl AgentDir {
     pub(crate) fn load(&self) -> Result<Option<AgentConfig>, AgentError> {
         // The status reports repairs through this process, and the parent has the files of the whole machine.
         repair_notes::look_in(self.path.parent().unwrap_or(&self.path));
+        memory_errors::keep_in(&self.path);
         Self::read(&self.path)
     }
 

@@ -50,6 +50,7 @@ pub fn report() -> ProcessReport {
         version: version().to_owned(),
         clock_ms: crate::clock::now_ms(),
         repaired_file: qsfs_disk::repair_notes::newest().map(|path| path.display().to_string()),
+        memory_error: qsfs_disk::memory_errors::newest(),
         ..OWN.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 }

@@ -6,6 +6,7 @@ mod advice;
 mod capacity;
 pub mod certificates;
 mod clocks;
+mod failing_machines;
 pub mod findings;
 mod forecast;
 mod kits;
@@ -20,7 +21,6 @@ mod outages;
 mod pauses;
 mod record_scan;
 mod recovery;
-mod repaired_files;
 mod retention;
 mod safe_state;
 mod second_home;
@@ -242,8 +242,8 @@ pub(super) async fn gather(
     view.findings
         .extend(gaps.into_iter().map(|gap| gap.finding));
     let repaired = memory.with_term(|term| {
-        let others = repaired_files::current(term.processes.values(), wall_ms);
-        repaired_files::find(others.chain(nodes.iter().flatten().map(|info| &info.process)))
+        let others = failing_machines::current(term.processes.values(), wall_ms);
+        failing_machines::find(others.chain(nodes.iter().flatten().map(|info| &info.process)))
     });
     view.findings.extend(repaired.unwrap_or_default());
     let capacity = ClusterCapacity::new(&state.sites, &state.backends, &view.facts);

@@ -23,7 +23,7 @@ use crate::error::NodeError;
 use crate::log::LogError;
 use qsfs_disk::atomic_file::{self, FileMode};
 use qsfs_disk::media::{DiskMedia, Media, MediaLock};
-use qsfs_disk::{repair_notes, spare};
+use qsfs_disk::{memory_errors, repair_notes, spare};
 use qsfs_proto::api::{Role, Secret};
 use qsfs_proto::ca::CertificateAuthority;
 use qsfs_proto::identity::{CA_FILE, Identity};
@@ -343,6 +343,7 @@ impl DataDir {
             let dir = self.path.join(dir);
             repair_notes::look_in(&dir.canonicalize().unwrap_or(dir));
         }
+        memory_errors::keep_in(&self.path);
         self.repair_identity()?;
         Self::read(&self.path)
     }
@@ -559,7 +560,8 @@ fn remove_file(path: &Path) -> Result<(), NodeError> {
     }
 }
 
-const OWN_NAMES: [&str; 17] = [
+const OWN_NAMES: [&str; 18] = [
+    memory_errors::NOTE_FILE,
     repair_notes::NOTE_FILE,
     TIME_FILE,
     "witnessed-time.new",

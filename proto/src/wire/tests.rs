@@ -284,6 +284,7 @@ arb_struct!(ProcessReport {
     writes_at_main_home,
     other_cluster,
     repaired_file,
+    memory_error,
     role,
     name,
     host,

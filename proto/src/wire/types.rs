@@ -425,6 +425,7 @@ wire_struct!(ProcessReport {
     writes_at_main_home,
     other_cluster,
     repaired_file,
+    memory_error,
     role,
     name,
     host,

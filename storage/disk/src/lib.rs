@@ -12,6 +12,8 @@ mod device;
 #[doc(hidden)]
 pub mod internal;
 pub mod media;
+#[doc(hidden)]
+pub mod memory_errors;
 mod ownership;
 #[doc(hidden)]
 pub mod page_parity;

@@ -7,6 +7,7 @@ use crate::atomic_file;
 use crate::media::Media;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
+use std::fs::Metadata;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -18,9 +19,22 @@ const REPORTED_FOR: Duration = Duration::from_secs(7 * 24 * 3_600);
 /// The notes that this process has seen: the time of the repair in seconds since the epoch, and the repaired file.
 static SEEN: Mutex<BTreeMap<PathBuf, (u64, PathBuf)>> = Mutex::new(BTreeMap::new());
 
-fn now_s() -> u64 {
+pub(crate) fn now_s() -> u64 {
     let now = SystemTime::now().duration_since(UNIX_EPOCH);
     now.unwrap_or_default().as_secs()
+}
+
+/// Whether a note with this time is still reported.
+pub(crate) fn is_recent(time_s: u64) -> bool {
+    now_s().abs_diff(time_s) < REPORTED_FOR.as_secs()
+}
+
+/// Returns the time and the text of a note.
+pub(crate) fn read_note(note: &Path) -> Option<(u64, String)> {
+    note.symlink_metadata().ok().filter(Metadata::is_file)?;
+    let line = std::fs::read_to_string(note).ok()?;
+    let (time_s, text) = line.trim_end().split_once(' ')?;
+    Some((time_s.parse().ok()?, text.to_owned()))
 }
 
 /// Logs and notes that a file was damaged. `remedy` says what was done about it.
@@ -48,13 +62,7 @@ pub fn look_in(dir: &Path) {
     let Ok(note) = std::path::absolute(dir.join(NOTE_FILE)) else {
         return;
     };
-    if !note.symlink_metadata().is_ok_and(|found| found.is_file()) {
-        return;
-    }
-    let text = std::fs::read_to_string(&note).unwrap_or_default();
-    if let Some((time_s, name)) = text.trim_end().split_once(' ')
-        && let Ok(time_s) = time_s.parse()
-    {
+    if let Some((time_s, name)) = read_note(&note) {
         let file = note.with_file_name(name);
         SEEN.lock().insert(note, (time_s, file));
     }
@@ -63,8 +71,6 @@ pub fn look_in(dir: &Path) {
 /// Returns the file that was repaired last, unless that was long ago or the owner has deleted the note.
 pub fn newest() -> Option<PathBuf> {
     let mut seen = SEEN.lock();
-    seen.retain(|note, (time_s, _)| {
-        now_s().abs_diff(*time_s) < REPORTED_FOR.as_secs() && note.exists()
-    });
+    seen.retain(|note, (time_s, _)| is_recent(*time_s) && note.exists());
     seen.values().max().map(|(_, file)| file.clone())
 }

@@ -250,6 +250,7 @@ impl Scan<'_> {
                 checkpoint,
                 dead: Vec::new(),
                 copies: false,
+                is_new: false,
                 usage: Mutex::new(Usage::written_earlier()),
             });
         }
@@ -371,6 +372,7 @@ impl Scan<'_> {
             checkpoint,
             dead,
             copies: false,
+            is_new: false,
             usage: Mutex::new(Usage::written_earlier()),
         });
         self.report.sealed.push(id);

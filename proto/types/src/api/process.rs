@@ -56,6 +56,8 @@ pub struct ProcessReport {
     pub other_cluster: Option<String>,
     /// The path of a file of this process that was damaged on its disk, and repaired, within the last week.
     pub repaired_file: Option<String>,
+    /// What was last damaged in the memory of this process, if a check has caught that within the last week.
+    pub memory_error: Option<String>,
 }
 
 impl ProcessReport {
