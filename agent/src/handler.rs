@@ -9,12 +9,15 @@ use crate::delete_delay::DeleteDelay;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
+use qsfs_disk::memory_errors;
 use qsfs_proto::client::MetadClient;
 use qsfs_proto::clock::now_ms;
 use qsfs_proto::internal::{PositionOrder, StorageKind};
 use qsfs_tail::protocol::{self, ENTRY_BYTES_MAX, READ_BYTES, ReplicaAction, ReplicaError};
 use qsfs_zdb::server::AgentHandler;
+use qsfs_zstor::codec::MemoryError;
 use qsfs_zstor::id::{BackendId, VolumeId};
+use qsfs_zstor::internal::is_damaged_piece;
 use qsfs_zstor::piece::PieceKey;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -223,6 +226,14 @@ impl AgentHandler for HostedHandler {
             Some(format!("{id} {}\n", witness.position))
         });
         lines.collect()
+    }
+
+    fn is_damaged(&self, key: &[u8], value: &[u8]) -> bool {
+        let is_damaged = is_damaged_piece(key, value);
+        if is_damaged {
+            memory_errors::note(&MemoryError::Piece);
+        }
+        is_damaged
     }
 
     fn tail_answer_bytes_max(&self, request: &[u8]) -> usize {

@@ -4,7 +4,9 @@
 //! lie next to each other, so a later reader of the shard does not pass over the pieces of other repairs.
 
 use crate::backends::store::{BackendStore, BackendStoreError};
-use qsfs_zstor::codec::EncodedPiece;
+use qsfs_disk::memory_errors;
+use qsfs_zstor::codec::{EncodedPiece, MemoryError};
+use qsfs_zstor::internal::is_damaged_piece;
 use qsfs_zstor::record::EncodingRecord;
 use std::time::Duration;
 
@@ -25,13 +27,22 @@ pub(super) fn run_pieces(record: &EncodingRecord) -> u64 {
     pieces_per_shard(record).min(RUN_PIECES_MAX)
 }
 
-/// Hands all pieces to their backends at once, shard by shard. They are durable when this succeeds.
+/// Hands all pieces to their backends at once, shard by shard. On success, they are durable and verified.
 pub(super) async fn store_run(
     mut run: Vec<(&dyn BackendStore, EncodedPiece)>,
 ) -> Result<(), BackendStoreError> {
     run.sort_by_key(|(_, piece)| piece.header.shard());
     let writes = run.into_iter().map(|(store, piece)| async move {
-        store.set(&piece.header.key().to_bytes(), piece.value).await
+        let key = piece.header.key().to_bytes();
+        store.set(&key, piece.value.clone()).await?;
+        // A check after the write covers the whole wait for it.
+        if is_damaged_piece(&key, &piece.value) {
+            memory_errors::note(&MemoryError::Piece);
+            return Err(BackendStoreError::Unavailable(
+                MemoryError::Piece.to_string(),
+            ));
+        }
+        Ok(())
     });
     // Wait for all writes even if one fails, so that none arrives after the clean-up.
     let outcomes = futures::future::join_all(writes.collect::<Vec<_>>()).await;

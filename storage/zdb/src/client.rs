@@ -165,6 +165,14 @@ pub enum ClientError {
     },
 }
 
+impl ClientError {
+    /// Whether an agent has refused a piece because it does not have its hash.
+    #[doc(hidden)]
+    pub fn is_damaged_in_memory(&self) -> bool {
+        matches!(self, Self::Refused { text, .. } if text.contains(crate::DAMAGED_IN_MEMORY))
+    }
+}
+
 /// Information about a namespace from NSINFO.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct NsInfo {

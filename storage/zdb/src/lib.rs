@@ -44,3 +44,6 @@ pub fn part_of(value: &bytes::Bytes, part: &std::ops::Range<usize>) -> bytes::By
     let end = part.end.min(value.len());
     value.slice(part.start.min(end)..end)
 }
+
+/// The answer of an agent to a piece that does not have its hash.
+const DAMAGED_IN_MEMORY: &str = "The piece was damaged in memory, and does not count as stored";

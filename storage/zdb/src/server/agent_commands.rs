@@ -42,6 +42,12 @@ pub trait AgentHandler: Send + Sync + std::fmt::Debug {
     fn positions(&self) -> String {
         String::new()
     }
+
+    /// Whether a value that was just written has changed in memory since its sender made it.
+    #[doc(hidden)]
+    fn is_damaged(&self, _key: &[u8], _value: &[u8]) -> bool {
+        false
+    }
 }
 
 fn handler(session: &ClientSession) -> Result<Arc<dyn AgentHandler>, RespValue> {

@@ -1,8 +1,10 @@
 //! Commands that deal with values and keys.
 
+use super::agent_commands::AgentHandler;
 use super::namespace_commands::blocking;
 use super::resp::{RespValue, engine_error};
 use super::session::{ClientSession, CommandResponse};
+use crate::DAMAGED_IN_MEMORY;
 use crate::engine::{EngineError, KEY_BYTES_MAX, KeyStat, Namespace, ReadPattern, WriteAnswer};
 use bytes::Bytes;
 use std::ops::Range;
@@ -14,6 +16,8 @@ pub(super) struct PendingWrite {
     delete: bool,
     /// The write may not replace a value.
     once: bool,
+    /// The agent that judges the key and the value. It does so after the write, which covers their whole wait.
+    to_verify: Option<(Arc<dyn AgentHandler>, Bytes, Bytes)>,
     /// Length of its value.
     pub(super) value_bytes: usize,
     /// The write failed because of the disk. Set together with the reply.
@@ -37,6 +41,10 @@ impl PendingWrite {
 
     fn reply(&mut self, outcome: Result<Option<Bytes>, EngineError>) -> RespValue {
         self.is_fault = outcome.as_ref().is_err_and(EngineError::is_fault);
+        let to_verify = self.to_verify.take().filter(|_| outcome.is_ok());
+        if to_verify.is_some_and(|(agent, key, value)| agent.is_damaged(&key, &value)) {
+            return RespValue::error(DAMAGED_IN_MEMORY);
+        }
         match outcome {
             Ok(Some(key)) => RespValue::Bulk(key),
             Ok(None) if self.delete => RespValue::ok(),
@@ -110,6 +118,8 @@ pub(super) fn set(
     // allocated.
     let key = Bytes::copy_from_slice(key);
     let once = session.writes_once();
+    let agent = session.server.config.agent.clone().filter(|_| once);
+    let to_verify = agent.map(|agent| (agent, key.clone(), value.clone()));
     let answer = match once {
         true => namespace.submit_set_once(key, value.clone()),
         false => namespace.submit_set(key, value.clone(), timestamp),
@@ -118,6 +128,7 @@ pub(super) fn set(
         answer: answer.map_err(|error| engine_error(&error))?,
         delete: false,
         once,
+        to_verify,
         value_bytes: value.len(),
         is_fault: false,
         timer: None,
@@ -142,6 +153,7 @@ pub(super) fn delete(
         answer: answer.map_err(|error| engine_error(&error))?,
         delete: true,
         once: false,
+        to_verify: None,
         value_bytes: 0,
         is_fault: false,
         timer: None,
