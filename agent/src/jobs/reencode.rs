@@ -2,8 +2,8 @@
 //!
 //! The data shards are made from the nearest `k` shards, written to a temporary file and checked against the hashes of
 //! the record. Every row of the new stripe is then computed from that file, and the pieces for this agent's backends
-//! are stored. The file is kept for a while: if this agent or another one fails, the next attempt fetches only the rows
-//! that are missing.
+//! are stored. They count only if they have the checksum of what was written to the file. The file is kept for a while:
+//! if this agent or another one fails, the next attempt fetches only the rows that are missing.
 
 use super::runs::store_run;
 use super::source_shards::{RowPayloads, SourceShards, TooFewSources, present};
@@ -11,12 +11,12 @@ use super::{JobLimits, WINDOW_ROWS_MAX};
 use crate::backends::store::{BackendStoreError, BackendStores};
 use futures::{StreamExt, stream};
 use parking_lot::Mutex;
+use qsfs_disk::memory_errors;
 use qsfs_proto::api::AgentReport;
-use qsfs_zstor::codec::{
-    RebuildError, ShardHashes, ShardRebuilder, Stripe, StripeEncoder, StripeError,
-};
+use qsfs_zstor::codec::{MemoryError, RebuildError, ShardRebuilder, Stripe, StripeError};
 use qsfs_zstor::id::{BackendId, ShardHash};
-use qsfs_zstor::piece::PIECE_HEADER_BYTES;
+use qsfs_zstor::internal::{PieceSums, ProvenEncoder};
+use qsfs_zstor::piece::{PIECE_HEADER_BYTES, verify_piece};
 use qsfs_zstor::record::EncodingRecord;
 use std::fs::File;
 use std::io;
@@ -50,6 +50,8 @@ enum ReencodeError {
     Store(#[from] BackendStoreError),
     #[error(transparent)]
     Aborted(#[from] JoinError),
+    #[error("{0}; test the memory and the system disk of this agent")]
+    Memory(#[from] MemoryError),
 }
 
 /// The rows of an object that were fetched so far.
@@ -58,6 +60,7 @@ struct Spool {
     file: File,
     /// The number of rows in the file, and one rebuilder per data shard, which has processed these rows.
     rows: Mutex<(u32, Vec<ShardRebuilder>)>,
+    sums: Mutex<PieceSums>,
 }
 
 impl Spool {
@@ -70,9 +73,12 @@ impl Spool {
         let present = present(payloads);
         for (shard, rebuilder) in rebuilders.iter_mut().enumerate() {
             let piece = rebuilder.rebuild_row(row, &present)?;
-            let offset = self.stripe.layout().piece_offset(shard, row);
-            self.file
-                .write_all_at(&piece.value[PIECE_HEADER_BYTES..], offset)?;
+            let payload = &piece.value[PIECE_HEADER_BYTES..];
+            let (offset, sum) = PieceSums::measure(&self.stripe, shard, row, payload);
+            // The hash vouches for the sum only if it is checked after the sum exists.
+            verify_piece(&piece.value).map_err(|_| MemoryError::Object)?;
+            self.sums.lock().add((offset, sum))?;
+            self.file.write_all_at(payload, offset)?;
         }
         *written = row + 1;
         Ok(())
@@ -98,8 +104,20 @@ impl ObjectReencoder {
 
     /// Carries out the order, and returns the answer to it.
     pub(super) async fn run(&self, from: &EncodingRecord, to: &EncodingRecord) -> AgentReport {
-        let working = async { store_shards(&self.stores, to, &self.fetch(from).await?).await };
-        let (hashes, error) = match working.await {
+        let attempt = || async {
+            let stored =
+                async { store_shards(&self.stores, to, &self.fetch(from).await?).await }.await;
+            if let Err(ReencodeError::Memory(error)) = &stored {
+                memory_errors::note(error);
+                self.kept.lock().take();
+            }
+            stored
+        };
+        let stored = match attempt().await {
+            Err(ReencodeError::Memory(_)) => attempt().await,
+            stored => stored,
+        };
+        let (hashes, error) = match stored {
             Ok(hashes) => (hashes, None),
             Err(error) => (Vec::new(), Some(error.to_string())),
         };
@@ -132,6 +150,7 @@ impl ObjectReencoder {
                     stripe,
                     file: tempfile::tempfile_in(&self.spool_dir)?,
                     rows: Mutex::new((0, rebuilders.collect::<Result<_, _>>()?)),
+                    sums: Mutex::default(),
                 })
             }
         };
@@ -179,8 +198,8 @@ async fn store_shards(
     record: &EncodingRecord,
     spool: &Arc<Spool>,
 ) -> Result<Vec<ShardHash>, ReencodeError> {
-    let encoder = Arc::new(StripeEncoder::new(Stripe::of(record)?));
-    let mut hashes = ShardHashes::new(encoder.stripe());
+    let sum = spool.sums.lock().total();
+    let encoder = Arc::new(ProvenEncoder::new(Stripe::of(record)?, sum));
     // Use metad's list of backends, not the open backends: metad expects this agent to store the shards of every
     // backend that is listed for it, even if an interrupted attach has not opened that backend.
     let listed = stores.listed();
@@ -210,12 +229,15 @@ async fn store_shards(
         let encoder = Arc::clone(&encoder);
         let spool = Arc::clone(spool);
         let encode = move || {
-            encoder.encode_row(row, |offset, buffer| {
-                spool.file.read_exact_at(buffer, offset)
-            })
+            let read = |offset, buffer: &mut [u8]| {
+                spool
+                    .file
+                    .read_exact_at(buffer, offset)
+                    .map_err(ReencodeError::from)
+            };
+            encoder.encode_pieces(row, |_| true, read)
         };
         for (piece, target) in spawn_blocking(encode).await??.into_iter().zip(&targets) {
-            hashes.add(&piece.header);
             run.extend(target.as_deref().map(|store| (store, piece)));
         }
         if run.len() * record.piece_bytes as usize >= RUN_BYTES {
@@ -223,7 +245,10 @@ async fn store_shards(
         }
     }
     store_run(run).await?;
-    Ok(hashes.all().expect("all rows were encoded"))
+    if encoder.has_recomputed_parity() {
+        memory_errors::note(&MemoryError::Parity);
+    }
+    Ok(encoder.finish(&Stripe::of(record)?)?)
 }
 
 #[cfg(test)]
@@ -257,5 +282,28 @@ mod tests {
         }
         assert_eq!(bench.served(0..2), bench.backends[0].len());
         assert_eq!(bench.backends[4].len(), new.shard_keys(3).count());
+    }
+
+    /// A bit that flipped in the temporary file got into all new shards, and the former shards were deleted.
+    #[tokio::test]
+    async fn a_damaged_temporary_file_is_fetched_again() {
+        let bench = Bench::at_locations("aabbb", 4);
+        let from = bench.commit(1, "2+1", 400_000).await;
+        let new = Stripe::of(&from).unwrap();
+        let new = new
+            .reencoded("3+1".parse().unwrap(), Salt::from_bytes([9; 16]))
+            .unwrap();
+        let unknown = [ShardHash::from_bytes([0; 32]); 4];
+        let to = new.record(&unknown, &[0, 1, 3, 4].map(BackendId)).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let reencoder = ObjectReencoder::new(Arc::clone(&bench.stores), dir.path().to_owned());
+        let right = reencoder.run(&from, &to).await;
+        assert!(matches!(right, AgentReport::Reencoded { error: None, .. }));
+        let spool = reencoder.fetch(&from).await.unwrap();
+        let mut byte = [0];
+        spool.file.read_exact_at(&mut byte, 1_000).unwrap();
+        spool.file.write_all_at(&[byte[0] ^ 1], 1_000).unwrap();
+        assert_eq!(reencoder.run(&from, &to).await, right);
+        assert!(memory_errors::newest().is_some());
     }
 }
