@@ -5,6 +5,7 @@
 //! - The record of its datafile has another salt or places the shard elsewhere, or the datafile has no record but a
 //!   later one of the volume has. Shards of unknown volumes, and of datafiles later than every record, are kept: metad
 //!   may have been restored from an older backup.
+//! - That record, if there is one, has `k` intact shards. Otherwise it may be wrong, and this the last copy.
 //! - metad has no tombstone for it. A shard with a tombstone may be needed, and metad orders its deletion.
 //! - It was written longer ago than the grace period. Shards that are being pushed have no record yet.
 //! - An earlier scrub found it to be an orphan, longer ago than the grace period. A released datafile keeps its pieces
@@ -16,7 +17,7 @@
 use crate::jobs::ShardKey;
 pub use qsfs_proto::api::RESTORED_GRACE_MS;
 use qsfs_zstor::id::BackendId;
-use qsfs_zstor::record::EncodingRecord;
+use qsfs_zstor::record::{EncodingRecord, ShardState};
 use std::collections::{BTreeMap, BTreeSet};
 
 #[doc(hidden)]
@@ -36,7 +37,8 @@ pub enum ShardClaim {
     Elsewhere,
     /// The datafile has no record, but a later datafile of the volume has one.
     Released,
-    /// Neither the datafile nor a later one has a record. The volume may be unknown, or the datafile not committed yet.
+    /// Neither the datafile nor a later one has a record, because the volume is unknown or the datafile is not
+    /// committed yet. Or its record has too few intact shards to be read.
     Unknown,
 }
 
@@ -51,8 +53,14 @@ pub fn claim(
     match record {
         Some(record) => {
             let slot = record.shards.get(key.shard as usize);
+            let intact = record
+                .shards
+                .iter()
+                .filter(|shard| shard.state == ShardState::Stored);
             if record.salt == key.salt && slot.is_some_and(|slot| slot.backend == backend) {
                 ShardClaim::Here
+            } else if intact.count() < record.geometry.data() {
+                ShardClaim::Unknown
             } else {
                 ShardClaim::Elsewhere
             }
@@ -155,6 +163,19 @@ mod tests {
         );
         assert_eq!(claim(&key, BackendId(2), None, true), ShardClaim::Released);
         assert_eq!(claim(&key, BackendId(2), None, false), ShardClaim::Unknown);
+    }
+
+    /// After a bit had flipped in the salt of a record, scrubs deleted the only shards of its datafile.
+    #[test]
+    fn the_shards_of_an_unreadable_datafile_are_no_orphans() {
+        let mut record = record(5, 4);
+        let key = ShardKey::of(&record, 2);
+        record.salt = Salt::from_bytes([9; 16]);
+        for shard in &mut record.shards[record.geometry.data() - 1..] {
+            shard.state = ShardState::Missing;
+        }
+        let found = claim(&key, BackendId(2), Some(&record), true);
+        assert_eq!(found, ShardClaim::Unknown);
     }
 
     proptest! {
