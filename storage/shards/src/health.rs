@@ -7,6 +7,7 @@ use bytes::Bytes;
 use futures::future::join_all;
 use futures::stream::{self, StreamExt};
 use qsfs_zstor::codec::{ShardHashes, Stripe};
+use qsfs_zstor::internal::ParityCheck;
 use qsfs_zstor::key::VolumeKey;
 use qsfs_zstor::piece::{PieceHeader, PieceKey};
 use qsfs_zstor::record::EncodingRecord;
@@ -22,6 +23,7 @@ pub struct StripeHealth {
     stripe: Stripe,
     /// The faults, indexed by shard and then by piece.
     bad: Vec<BTreeMap<u32, PieceFault>>,
+    has_wrong_parity: bool,
 }
 
 impl StripeHealth {
@@ -67,6 +69,13 @@ impl StripeHealth {
             .filter_map(|(shard, pieces)| Some((shard, *pieces.values().max()?)))
     }
 
+    /// Whether all shards are as they were committed, but their parity does not fit their data. Only a check of the
+    /// payloads finds that.
+    #[doc(hidden)]
+    pub const fn has_wrong_parity(&self) -> bool {
+        self.has_wrong_parity
+    }
+
     /// Whether these bytes of the object can be read or reconstructed.
     pub fn can_read(&self, range: Range<u64>) -> bool {
         self.has_pieces_for(range, |fault| fault.is_none())
@@ -96,6 +105,7 @@ struct Findings<'a> {
     stripe: Stripe,
     bad: Vec<BTreeMap<u32, PieceFault>>,
     hashes: ShardHashes,
+    has_wrong_row: bool,
 }
 
 impl<'a> Findings<'a> {
@@ -105,6 +115,7 @@ impl<'a> Findings<'a> {
             record,
             bad: vec![BTreeMap::new(); record.shards.len()],
             hashes: ShardHashes::new(&stripe),
+            has_wrong_row: false,
             stripe,
         })
     }
@@ -179,15 +190,24 @@ impl<'a> Findings<'a> {
         };
         let rows = stream::iter(0..stripe.layout().pieces_per_shard());
         let mut rows = rows.map(read_row).buffered(ROWS_MAX);
+        let parity = ParityCheck::new(record.geometry);
         while let Some((row, pieces)) = rows.next().await {
-            let pieces = pieces.into_iter().enumerate();
-            visit(
-                row,
-                pieces
-                    .map(|(shard, found)| self.add(shard, row, found))
-                    .collect(),
-            );
+            visit(row, self.add_row(&parity, row, pieces));
         }
+    }
+
+    /// Records the results of reading all pieces of a row, and returns the good payloads by shard.
+    fn add_row(
+        &mut self,
+        parity: &ParityCheck,
+        row: u32,
+        pieces: Vec<Result<(PieceHeader, Bytes), PieceFault>>,
+    ) -> Vec<Option<Bytes>> {
+        let pieces = pieces.into_iter().enumerate();
+        let payloads = Vec::from_iter(pieces.map(|(shard, found)| self.add(shard, row, found)));
+        let whole: Option<Vec<&[u8]>> = payloads.iter().map(Option::as_deref).collect();
+        self.has_wrong_row |= whole.is_some_and(|whole| !parity.holds(&whole));
+        payloads
     }
 
     /// Completes the check. A shard whose pieces do not give the hash in the record counts as corrupt as a whole.
@@ -204,7 +224,50 @@ impl<'a> Findings<'a> {
         }
         StripeHealth {
             stripe: self.stripe,
+            has_wrong_parity: self.has_wrong_row && self.bad.iter().all(BTreeMap::is_empty),
             bad: self.bad,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![expect(clippy::unwrap_used, reason = "tests")]
+
+    use super::*;
+    use crate::NewObject;
+    use qsfs_zstor::codec::ObjectIds;
+    use qsfs_zstor::id::{BackendId, DatafileId, Epoch, Salt, Stream, VolumeId};
+    use qsfs_zstor::piece::encode_piece;
+
+    /// Wrong parity that had got its hashes passed `fsck --read-data`.
+    #[test]
+    fn wrong_parity_is_found_although_all_hashes_are_right() {
+        let ids = ObjectIds {
+            volume: VolumeId::from_bytes([1; 16]),
+            stream: Stream::Data,
+            datafile: DatafileId(1),
+            epoch: Epoch(1),
+            salt: Salt::from_bytes([2; Salt::LEN]),
+        };
+        let geometry = "1+1".parse().unwrap();
+        let object = NewObject::encode(&VolumeKey::from_bytes([3; 32]), ids, geometry, b"text");
+        let stripe = object.unwrap().stripe;
+        for (parity_byte, is_wrong) in [(7, false), (6, true)] {
+            let mut hashes = ShardHashes::new(&stripe);
+            let pieces = [(0, 7), (1, parity_byte)].map(|(shard, byte)| {
+                let payload = vec![byte; stripe.layout().piece_len(0)];
+                let header =
+                    PieceHeader::decode(&encode_piece(&stripe, shard, 0, &payload)).unwrap();
+                hashes.add(&header);
+                Ok((header, Bytes::from(payload)))
+            });
+            let record = stripe
+                .record(&hashes.all().unwrap(), &[1, 2].map(BackendId))
+                .unwrap();
+            let mut findings = Findings::new(&record).unwrap();
+            findings.add_row(&ParityCheck::new(geometry), 0, pieces.into());
+            assert_eq!(findings.finish().has_wrong_parity(), is_wrong);
         }
     }
 }

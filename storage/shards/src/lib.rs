@@ -19,7 +19,9 @@ pub use clients::{PieceFault, ShardClients, agent_client};
 pub use health::StripeHealth;
 pub use object::{NewObject, StoredObject};
 
-use qsfs_zstor::codec::{ChunkError, CoderError, ObjectError, StripeError, TooFewShards};
+use qsfs_zstor::codec::{
+    ChunkError, CoderError, MemoryError, ObjectError, StripeError, TooFewShards,
+};
 
 /// Why a stripe cannot be read or stored.
 #[derive(Debug, thiserror::Error)]
@@ -45,4 +47,7 @@ pub enum ShardsError {
     /// The progress cannot be saved or read.
     #[error(transparent)]
     Progress(#[from] qsfs_disk::datafile::DatafileError),
+    /// Bytes have changed in memory. Another attempt may succeed.
+    #[error("{0}; test the memory of this machine")]
+    Memory(#[from] MemoryError),
 }

@@ -4,17 +4,17 @@ use crate::{PieceFault, ShardClients, ShardsError};
 use bytes::Bytes;
 use futures::future::{join_all, try_join_all};
 use parking_lot::Mutex;
+use qsfs_disk::memory_errors;
 use qsfs_zstor::codec::{
-    CHUNK_BYTES, ChunkOpener, ChunkSealer, EncodedPiece, ObjectHeader, ObjectIds, PIECE_BYTES,
-    PieceRef, ReadPlan, ShardHashes, Stripe, StripeEncoder, TooFewShards,
+    CHUNK_BYTES, ChunkOpener, ChunkSealer, EncodedPiece, MemoryError, ObjectHeader, ObjectIds,
+    PIECE_BYTES, PieceRef, ReadPlan, Stripe, TooFewShards,
 };
 use qsfs_zstor::id::BackendId;
-use qsfs_zstor::internal::StripeRemains;
+use qsfs_zstor::internal::{ObjectSum, ProvenEncoder, StripeRemains};
 use qsfs_zstor::key::VolumeKey;
 use qsfs_zstor::policy::Geometry;
 use qsfs_zstor::record::{EncodingRecord, Shard};
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::ops::Range;
 
 /// The verified payloads of pieces, by shard and row.
@@ -31,11 +31,17 @@ fn index(offset: u64) -> usize {
     usize::try_from(offset).unwrap_or(usize::MAX)
 }
 
+fn noted(error: MemoryError) -> MemoryError {
+    memory_errors::note(&error);
+    error
+}
+
 /// An object that is encoded in memory.
 pub struct NewObject {
     /// The ids and sizes of the object.
     pub stripe: Stripe,
     rows: Vec<Vec<EncodedPiece>>,
+    encoder: ProvenEncoder,
 }
 
 impl NewObject {
@@ -58,30 +64,32 @@ impl NewObject {
             entries.collect::<Result<_, _>>()?,
         )?;
         let object = [header.encode(key), chunks].concat();
-        let encoder = StripeEncoder::new(Stripe::of_object(&header, geometry, PIECE_BYTES)?);
-        let read = |offset, part: &mut [u8]| -> Result<(), Infallible> {
+        let read = |offset, part: &mut [u8]| -> Result<(), MemoryError> {
             part.copy_from_slice(&object[index(offset)..][..part.len()]);
             Ok(())
         };
-        let Ok(rows) = (0..encoder.rows())
-            .map(|row| encoder.encode_row(row, read))
-            .collect();
+        let is_original = |chunk: u32, opened: &[u8]| {
+            plain.chunks(CHUNK_BYTES as usize).nth(chunk as usize) == Some(opened)
+        };
+        let sum = ObjectSum::of_authentic(&header, key, read, is_original).map_err(noted)?;
+        let stripe = Stripe::of_object(&header, geometry, PIECE_BYTES)?;
+        let encoder = ProvenEncoder::new(stripe, sum);
+        let rows = (0..encoder.rows()).map(|row| encoder.encode_pieces(row, |_| true, read));
+        let rows = rows.collect::<Result<_, _>>().map_err(noted)?;
+        if encoder.has_recomputed_parity() {
+            memory_errors::note(&MemoryError::Parity);
+        }
         Ok(Self {
-            stripe: *encoder.stripe(),
+            stripe,
             rows,
+            encoder,
         })
     }
 
     /// Returns the encoding record of the object. `backends` has one backend for each shard.
     pub fn record(&self, backends: &[BackendId]) -> Result<EncodingRecord, ShardsError> {
-        let mut hashes = ShardHashes::new(&self.stripe);
-        self.rows
-            .iter()
-            .flatten()
-            .for_each(|piece| hashes.add(&piece.header));
-        Ok(self
-            .stripe
-            .record(&hashes.all().unwrap_or_default(), backends)?)
+        let hashes = self.encoder.finish(&self.stripe).map_err(noted)?;
+        Ok(self.stripe.record(&hashes, backends)?)
     }
 
     /// Stores all pieces on the backends that `record` lists.

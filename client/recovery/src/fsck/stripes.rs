@@ -39,6 +39,7 @@ pub(super) struct BadStripe {
     /// The chunks that cannot be read.
     lost: BTreeSet<u64>,
     below_policy: bool,
+    has_wrong_parity: bool,
 }
 
 impl BadStripe {
@@ -73,6 +74,10 @@ impl BadStripe {
             self.below_policy
                 .then(|| "it is below the policy".to_owned()),
         );
+        parts.extend(self.has_wrong_parity.then(|| {
+            "its parity is wrong, so the loss of a disk may cost it. `qsfs key rotate` and `qsfs key reencrypt` store \
+             all data anew".to_owned()
+        }));
         parts.extend(
             (!self.lost.is_empty())
                 .then(|| format!("{} of its chunks cannot be read", self.lost.len())),
@@ -142,8 +147,8 @@ fn all_chunks(record: &EncodingRecord) -> BTreeSet<u64> {
     (0..record.plain_bytes.div_ceil(record.chunk_bytes.into())).collect()
 }
 
-/// The bad shards of a stripe, and the chunks that cannot be read.
-type StripeFaults = (Vec<(u32, PieceFault)>, BTreeSet<u64>);
+/// The bad shards of a stripe, the chunks that cannot be read, and whether its parity is wrong.
+type StripeFaults = (Vec<(u32, PieceFault)>, BTreeSet<u64>, bool);
 
 pub(super) struct StripeChecker<'a> {
     context: &'a TransferContext,
@@ -247,7 +252,9 @@ impl<'a> StripeChecker<'a> {
                     .await;
                 sent.map_err(MountError::metad("report bad shards"))?;
             }
-            if bad.values().all(|stripe| !stripe.lost.is_empty())
+            if bad
+                .values()
+                .all(|stripe| !stripe.lost.is_empty() || stripe.has_wrong_parity)
                 || changed_at.elapsed() > REPAIR_STALL_MAX
             {
                 break;
@@ -322,7 +329,7 @@ impl<'a> StripeChecker<'a> {
     }
 
     async fn check(&self, clients: &ShardClients, read: bool, record: EncodingRecord) -> BadStripe {
-        let (shards, lost) = match read {
+        let (shards, lost, has_wrong_parity) = match read {
             true => self.check_data(clients, &record).await,
             false => self.check_headers(clients, &record).await,
         };
@@ -331,6 +338,7 @@ impl<'a> StripeChecker<'a> {
             record,
             shards,
             lost,
+            has_wrong_parity,
         }
     }
 
@@ -338,7 +346,7 @@ impl<'a> StripeChecker<'a> {
     async fn check_headers(&self, clients: &ShardClients, record: &EncodingRecord) -> StripeFaults {
         let mut lost = all_chunks(record);
         let Ok(health) = StripeHealth::check(clients, record, false).await else {
-            return (Vec::new(), lost);
+            return (Vec::new(), lost, false);
         };
         let shards: Vec<_> = health.bad_shards().collect();
         if needs_corrupt_shard(record, &shards) {
@@ -357,7 +365,7 @@ impl<'a> StripeChecker<'a> {
                 }
             }
         }
-        (shards, lost)
+        (shards, lost, false)
     }
 
     async fn check_data(&self, clients: &ShardClients, record: &EncodingRecord) -> StripeFaults {
@@ -365,7 +373,7 @@ impl<'a> StripeChecker<'a> {
         let key = self.context.key.lock().for_earlier_states();
         let mut lost = all_chunks(record);
         let Ok((health, chunks)) = StripeHealth::check_chunks(clients, record, &key).await else {
-            return (Vec::new(), lost);
+            return (Vec::new(), lost, false);
         };
         lost.retain(|chunk| !u32::try_from(*chunk).is_ok_and(|chunk| chunks.contains(&chunk)));
         let shards: Vec<_> = health.bad_shards().collect();
@@ -386,6 +394,6 @@ impl<'a> StripeChecker<'a> {
                 }
             }
         }
-        (shards, lost)
+        (shards, lost, health.has_wrong_parity())
     }
 }
