@@ -79,6 +79,12 @@ pub enum RestoreError {
         "its shards are on backends that are only down; bring them back, or run `qsfs backend give-up`"
     )]
     BackendsDown,
+    /// A mirror has the object, but delivers nothing of it.
+    #[error(
+        "no byte of {0} in a mirror can be read, so nothing is given up. Check the disk of that mirror and its cable, \
+         and try again. If the file is lost for good, delete it"
+    )]
+    UnreadableSource(String),
     /// A mirror does not answer.
     #[error(transparent)]
     Mirror(#[from] MirrorError),
@@ -124,6 +130,7 @@ impl RestoreError {
             | Self::Record(_)
             | Self::Store(StoreAgainError::NoBackend | StoreAgainError::UnknownHashes) => false,
             Self::Mirror(_)
+            | Self::UnreadableSource(_)
             | Self::Store(_)
             | Self::Transfer(_)
             | Self::Index(_)

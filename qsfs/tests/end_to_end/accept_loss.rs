@@ -363,6 +363,26 @@ fn no_chunk_is_given_up_that_a_mirror_has() {
     check(&mut cluster, "--state 1 --repair --from ~/found-later", 0);
 }
 
+/// The disk of a mirror failed all reads for a moment, and bytes that it had were marked as lost for good.
+#[test]
+fn nothing_is_given_up_while_a_mirror_delivers_nothing_of_the_datafile() {
+    let Some((mut cluster, record, stripe)) = with_bad_sector() else {
+        return;
+    };
+    cluster.run("mirror files ~/usb").ok();
+    zero_sector(&cluster, |key| key == stripe.piece_key(2, 2));
+    let file = cluster.shell(&format!("find usb -size {}c", record.object_bytes + 32));
+    let file = file.trim();
+    cluster.shell(&format!("cp {file} whole && truncate -s 0 {file}"));
+    let accept = "--repair --from ~/usb --accept-loss --apply";
+    cluster
+        .run(&format!("fsck files {KIT} --read-data {accept}"))
+        .fails_naming(&["no byte of", "nothing is given up"]);
+    cluster.shell(&format!("cp whole {file}"));
+    check(&mut cluster, accept, 0);
+    assert_eq!(failing(&cluster, "mnt/.snapshots/kept"), [""; 0]);
+}
+
 /// The mirror got nothing of a datafile of which the cluster could still read half.
 #[test]
 fn a_mirror_saves_the_only_shard_that_is_left() {

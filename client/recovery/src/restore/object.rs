@@ -23,10 +23,13 @@ use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::task::block_in_place;
 
 /// A request to a mirror takes this many bytes.
 const READ_AHEAD_BYTES: u64 = 4 << 20;
+/// Before a loss is accepted, a mirror that has failed reads gets a second chance after this time.
+const READ_AGAIN_AFTER: Duration = Duration::from_secs(15);
 
 /// One file of a mirror.
 struct MirrorCopy<'a> {
@@ -38,6 +41,9 @@ struct MirrorCopy<'a> {
     ahead: (Range<u64>, Option<Bytes>),
     /// Set once the mirror has failed. It is not asked again.
     outage: Option<MirrorError>,
+    /// The file, if a read of it has failed as on a bad sector. A disk that resets gives the same error.
+    unreadable: Option<String>,
+    has_delivered: bool,
 }
 
 impl MirrorCopy<'_> {
@@ -97,7 +103,14 @@ impl MirrorCopy<'_> {
                 self.outage = Some(error);
                 None
             }
-            read => read.ok(),
+            Err(MirrorError::Damaged(file)) => {
+                self.unreadable = Some(file);
+                None
+            }
+            read => {
+                self.has_delivered |= read.is_ok();
+                read.ok()
+            }
         }
     }
 }
@@ -219,6 +232,18 @@ impl ObjectCopies<'_> {
         None
     }
 
+    /// Fails if a mirror has stopped answering, and notes the files that could not be read.
+    fn report_failures(self, failures: &mut ReadFailures) -> Result<(), MirrorError> {
+        for copy in self.mirrors {
+            copy.outage.map_or(Ok(()), Err)?;
+            if !copy.has_delivered && copy.unreadable.is_some() {
+                failures.without_any_byte.clone_from(&copy.unreadable);
+            }
+            failures.files.extend(copy.unreadable);
+        }
+        Ok(())
+    }
+
     /// Writes the object with this header to `spool`, and returns the number of chunks that all copies have lost.
     async fn write(
         &mut self,
@@ -332,6 +357,37 @@ pub(super) async fn gather(
     outside: &OutsideCopies<'_>,
     wanted: WantedObject<'_>,
 ) -> Result<Vec<GatheredObject>, RestoreError> {
+    let mut failures = ReadFailures::default();
+    let gathered = gather_once(outside, wanted, &mut failures).await;
+    if outside.rests.is_none() || failures.files.is_empty() {
+        return gathered;
+    }
+    for file in &failures.files {
+        tracing::warn!(
+            "{file} of a mirror cannot be read completely, and is read again before anything is given up"
+        );
+    }
+    drop(gathered);
+    tokio::time::sleep(READ_AGAIN_AFTER).await;
+    let mut failures = ReadFailures::default();
+    let gathered = gather_once(outside, wanted, &mut failures).await;
+    failures
+        .without_any_byte
+        .map_or(gathered, |file| Err(RestoreError::UnreadableSource(file)))
+}
+
+/// The files of mirrors whose reads have failed, while no other copy had all that is missing.
+#[derive(Default)]
+struct ReadFailures {
+    files: Vec<String>,
+    without_any_byte: Option<String>,
+}
+
+async fn gather_once(
+    outside: &OutsideCopies<'_>,
+    wanted: WantedObject<'_>,
+    failures: &mut ReadFailures,
+) -> Result<Vec<GatheredObject>, RestoreError> {
     let (volume, datafile) = (outside.kit.volume_id, wanted.datafile());
     let (record, cluster) = match wanted {
         WantedObject::Recorded(record, cluster) => (Some(record), Some(cluster)),
@@ -371,6 +427,8 @@ pub(super) async fn gather(
             is_preferred: at == 0,
             ahead: (0..0, None),
             outage: None,
+            unreadable: None,
+            has_delivered: false,
         });
     let mut copies = ObjectCopies {
         mirrors: mirrors.collect(),
@@ -410,11 +468,12 @@ pub(super) async fn gather(
         }
     }
     versions.sort_by_key(|object| Reverse(object.header.chunks() - object.lost_chunks));
-    let outage = copies.mirrors.into_iter().find_map(|copy| copy.outage);
-    match (versions.first().map(|best| best.lost_chunks), outage) {
-        (Some(0), _) => Ok(versions),
-        (_, Some(outage)) => Err(outage.into()),
-        (Some(_), None) if has_copy => Ok(versions),
-        _ => Err(RestoreError::NoCopy),
+    if versions.first().is_some_and(|best| best.lost_chunks == 0) {
+        return Ok(versions);
+    }
+    copies.report_failures(failures)?;
+    match has_copy && !versions.is_empty() {
+        true => Ok(versions),
+        false => Err(RestoreError::NoCopy),
     }
 }
