@@ -31,6 +31,7 @@ mod plan_context;
 mod quotas;
 mod read;
 mod references;
+mod repair;
 mod rows;
 mod snapshots;
 mod table;
@@ -40,7 +41,7 @@ mod time;
 pub(crate) use apply::FLAGS_KEPT;
 pub use apply::{ApplyError, FILE_BYTES_MAX, XATTR_LIST_BYTES_MAX};
 pub use changes::{CHANGES_MAX, Change};
-pub use checkpoint::{BATCH_BYTES_MAX, Loader, RowDump};
+pub use checkpoint::{BATCH_BYTES_MAX, DumpCheck, Loader, RowDump};
 pub use edits::Edits;
 pub use extents::{EXTENT_BYTES_MAX, FileExtent};
 pub use losses::Losses;
@@ -322,20 +323,25 @@ impl Namespace {
 
     /// Adopts this meta row as the current state. It must match the meta row in the table.
     fn set_meta(&self, meta: MetaRow) -> Result<(), NamespaceError> {
+        let meta = self.completed(meta)?;
+        self.publish(&meta);
+        *self.writer.lock() = meta;
+        Ok(())
+    }
+
+    /// Adds what other rows say to a meta row that was just read, and reads the owners of trees.
+    fn completed(&self, meta: MetaRow) -> Result<MetaRow, NamespaceError> {
         let (latest, quotas) = {
             let view = self.table.view();
             *self.owners.lock() = Arc::new(owners::read(&view)?);
             let latest = snapshots::newest_snapshot(&view, u64::MAX)?;
             (latest, view.last(b"q", b"r")?.is_some())
         };
-        let meta = MetaRow {
+        Ok(MetaRow {
             latest: latest.unwrap_or_default(),
             quotas,
             ..meta
-        };
-        self.publish(&meta);
-        *self.writer.lock() = meta;
-        Ok(())
+        })
     }
 
     fn publish(&self, meta: &MetaRow) {

@@ -6,7 +6,7 @@
 
 use super::operation::{FORMAT_FIRST, RECORD_VERSION};
 use super::rows::{META_KEY, MetaRow};
-use super::table::{NamespaceTable, Replacement, TableError};
+use super::table::{DamageMark, NamespaceTable, Replacement, RowSum, SUM_KEY, TableError, sum_of};
 use super::{Namespace, NamespaceError, ReplayStep};
 use fjall::Slice;
 
@@ -16,13 +16,16 @@ const BATCH_BYTES: usize = 256 << 10;
 /// nearly full batch.
 pub const BATCH_BYTES_MAX: usize = 4 << 20;
 
+const OUT_OF_ORDER: NamespaceError = NamespaceError::Checkpoint("its rows are not in order");
+
 /// A consistent dump of the rows. Operations continue while it is read.
 pub struct RowDump {
     sequence: u64,
     format: u8,
     rows: fjall::Iter,
     ended: bool,
-    damage: super::table::DamageMark,
+    sum: RowSum,
+    damage: DamageMark,
 }
 
 impl std::fmt::Debug for RowDump {
@@ -35,10 +38,12 @@ impl std::fmt::Debug for RowDump {
 
 impl RowDump {
     pub(super) fn new(meta: &MetaRow, table: &NamespaceTable) -> Self {
+        let (rows, sum) = table.snapshot();
         Self {
             sequence: meta.applied_sequence,
             format: meta.format,
-            rows: table.snapshot(),
+            rows,
+            sum,
             ended: false,
             damage: table.damage().clone(),
         }
@@ -47,6 +52,51 @@ impl RowDump {
     /// Number of the last operation in the dump. Replay continues with the next one.
     pub fn sequence(&self) -> u64 {
         self.sequence
+    }
+
+    /// Returns the check for the batches of this dump, as they are read back from where they were stored.
+    #[doc(hidden)]
+    pub fn check(&self) -> DumpCheck {
+        DumpCheck {
+            missing: self.sum,
+            last_key: Vec::new(),
+            loads: true,
+            damage: self.damage.clone(),
+        }
+    }
+}
+
+/// Proves that batches can be loaded, and have exactly the rows that the operations have made.
+#[doc(hidden)]
+#[derive(Debug)]
+pub struct DumpCheck {
+    missing: RowSum,
+    last_key: Vec<u8>,
+    loads: bool,
+    damage: DamageMark,
+}
+
+impl DumpCheck {
+    /// Adds the next batch.
+    pub fn rows(&mut self, batch: &[u8]) {
+        let visited = visit_rows(batch, |key, value| {
+            if *key <= *self.last_key {
+                return Err(OUT_OF_ORDER);
+            }
+            key.clone_into(&mut self.last_key);
+            self.missing -= sum_of(key)(Some(value));
+            Ok(())
+        });
+        self.loads &= visited.is_ok();
+    }
+
+    /// Gives the verdict. After a failure, the namespace [has a memory error](Namespace::has_memory_error).
+    pub fn finish(self) -> Result<(), NamespaceError> {
+        if self.loads && self.missing.0 == 0 {
+            return Ok(());
+        }
+        self.damage.set_memory_error(true);
+        Err(NamespaceError::Checkpoint("rows have changed in memory"))
     }
 }
 
@@ -93,6 +143,27 @@ fn split(batch: &[u8]) -> Option<(&[u8], &[u8], &[u8])> {
     Some((key, value, rest))
 }
 
+fn visit_rows(
+    batch: &[u8],
+    mut visit: impl FnMut(&[u8], &[u8]) -> Result<(), NamespaceError>,
+) -> Result<(), NamespaceError> {
+    let mut rest = match batch.split_first() {
+        Some((&version, _)) if !(FORMAT_FIRST..=RECORD_VERSION).contains(&version) => {
+            return Err(NamespaceError::Batch { version });
+        }
+        Some((_, rest)) if batch.len() <= BATCH_BYTES_MAX => rest,
+        Some(_) => return Err(NamespaceError::Checkpoint("a batch is too long")),
+        None => return Err(NamespaceError::Batch { version: 0 }),
+    };
+    while !rest.is_empty() {
+        let (key, value, after) =
+            split(rest).ok_or(NamespaceError::Checkpoint("a batch is cut short"))?;
+        visit(key, value)?;
+        rest = after;
+    }
+    Ok(())
+}
+
 /// Loads a checkpoint. If the loader is dropped before [`Loader::finish`], the namespace stays as it was.
 #[derive(Debug)]
 pub struct Loader<'a> {
@@ -112,39 +183,34 @@ impl<'a> Loader<'a> {
 
     /// Adds a batch. The batches must be in their original order.
     pub fn rows(&mut self, batch: &[u8]) -> Result<(), NamespaceError> {
-        let mut rest = match batch.split_first() {
-            Some((&version, _)) if !(FORMAT_FIRST..=RECORD_VERSION).contains(&version) => {
-                return Err(NamespaceError::Batch { version });
+        visit_rows(batch, |key, value| {
+            match key {
+                META_KEY => self.meta = Some(value.into()),
+                // An older version dumps this row too, if it has opened a namespace of this version.
+                SUM_KEY => {}
+                _ if self.rows.accepts(key) => self.rows.push(key, value)?,
+                _ => return Err(OUT_OF_ORDER),
             }
-            Some((_, rest)) if batch.len() <= BATCH_BYTES_MAX => rest,
-            Some(_) => return Err(NamespaceError::Checkpoint("a batch is too long")),
-            None => return Err(NamespaceError::Batch { version: 0 }),
-        };
-        while !rest.is_empty() {
-            let (key, value, after) =
-                split(rest).ok_or(NamespaceError::Checkpoint("a batch is cut short"))?;
-            if key == META_KEY {
-                self.meta = Some(value.into());
-            } else if self.rows.accepts(key) {
-                self.rows.push(key, value)?;
-            } else {
-                return Err(NamespaceError::Checkpoint("its rows are not in order"));
-            }
-            rest = after;
-        }
-        Ok(())
+            Ok(())
+        })
+    }
+
+    /// Returns the meta row, and all others.
+    pub(super) fn into_rows(self) -> Result<(Replacement, Slice), NamespaceError> {
+        let meta = self
+            .meta
+            .ok_or(NamespaceError::Checkpoint("it has no meta row"))?;
+        Ok((self.rows, meta))
     }
 
     /// Completes the load and returns the applied sequence, which must match the sequence of the checkpoint.
     pub fn finish(self) -> Result<u64, NamespaceError> {
-        let meta = self
-            .meta
-            .ok_or(NamespaceError::Checkpoint("it has no meta row"))?;
-        let decoded = MetaRow::decode(&meta).map_err(TableError::from)?;
         let namespace = self.namespace;
+        let (rows, meta) = self.into_rows()?;
+        let decoded = MetaRow::decode(&meta).map_err(TableError::from)?;
         let replace = || {
             namespace.note_replacement();
-            Ok(namespace.table.replace(self.rows, meta)?)
+            Ok(namespace.table.replace(rows, meta)?)
         };
         namespace.while_locked(|| namespace.observed(ReplayStep::Checkpoint, replace))?;
         namespace.set_meta(decoded)?;

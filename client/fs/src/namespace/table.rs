@@ -15,6 +15,7 @@ mod base;
 mod damage;
 mod merge;
 mod replacement;
+mod row_sum;
 #[cfg(test)]
 mod tests;
 
@@ -28,6 +29,7 @@ use parking_lot::{Condvar, Mutex, RwLock, RwLockReadGuard};
 use qsfs_types::ErrorKind;
 use qsfs_types::backoff::Backoff;
 pub(super) use replacement::Replacement;
+pub(super) use row_sum::{RowSum, SUM_KEY, sum_of};
 use std::collections::BTreeMap;
 use std::ops::{Bound, ControlFlow};
 use std::path::{Path, PathBuf};
@@ -94,9 +96,13 @@ impl TableError {
 /// Changed rows; `None` deletes a row.
 pub(super) type Layer = BTreeMap<Vec<u8>, Option<Slice>>;
 
+/// A layer on its way to fjall, with the sum of what was committed to it.
+type FrozenLayer = (Arc<Layer>, RowSum);
+
 pub(super) struct TableLayers {
     active: Layer,
     active_bytes: usize,
+    active_sum: RowSum,
     frozen: Option<Arc<Layer>>,
     /// The fjall database, or `None` if it could not be opened again.
     base: Option<Base>,
@@ -145,7 +151,7 @@ struct TableInner {
 /// Rows by key, with atomic commits.
 pub(super) struct NamespaceTable {
     shared: Arc<TableInner>,
-    flusher: Option<(std::sync::mpsc::SyncSender<Arc<Layer>>, JoinHandle<()>)>,
+    flusher: Option<(std::sync::mpsc::SyncSender<FrozenLayer>, JoinHandle<()>)>,
 }
 
 fn storage(step: &'static str) -> impl Fn(fjall::Error) -> TableError {
@@ -163,6 +169,7 @@ impl NamespaceTable {
             layers: RwLock::new(TableLayers {
                 active: Layer::new(),
                 active_bytes: 0,
+                active_sum: RowSum::default(),
                 frozen: None,
                 base: Some(base),
                 closed_at: None,
@@ -172,13 +179,13 @@ impl NamespaceTable {
             extent_hints: ExtentHints::default(),
             damage,
         });
-        let (sender, receiver) = std::sync::mpsc::sync_channel::<Arc<Layer>>(1);
+        let (sender, receiver) = std::sync::mpsc::sync_channel::<FrozenLayer>(1);
         let background = Arc::clone(&shared);
         let thread = std::thread::Builder::new()
             .name("names-flush".into())
             .spawn(move || {
-                for layer in receiver {
-                    background.flush(&layer);
+                for (layer, sum) in receiver {
+                    background.flush(&layer, sum);
                 }
             })
             .map_err(|error| TableError::Failed(format!("start the flush thread: {error}")))?;
@@ -232,7 +239,11 @@ impl NamespaceTable {
         self.shared.held_bytes.store(held_bytes, Ordering::Release);
         for (key, value) in changes {
             layers.active_bytes += key.len() + value.as_ref().map_or(0, |value| value.len());
-            layers.active.insert(key, value);
+            let sum = sum_of(&key);
+            layers.active_sum += sum(value.as_deref());
+            if let Some(replaced) = layers.active.insert(key, value) {
+                layers.active_sum -= sum(replaced.as_deref());
+            }
         }
         let bytes = layers.active_bytes;
         let busy = layers.frozen.is_some();
@@ -251,7 +262,7 @@ impl NamespaceTable {
         layers.frozen = Some(Arc::clone(&frozen));
         if let Some((sender, _)) = &self.flusher {
             sender
-                .send(frozen)
+                .send((frozen, std::mem::take(&mut layers.active_sum)))
                 .expect("the flush thread lives as long as the table");
         }
     }
@@ -287,12 +298,40 @@ impl NamespaceTable {
         layers.base.clone().ok_or_else(closed)
     }
 
-    /// Returns a consistent view that does not change with later commits. Call [`NamespaceTable::flush`] first.
-    pub(super) fn snapshot(&self) -> fjall::Iter {
+    /// Returns a consistent view that does not change with later commits, and the sum that its rows must have. Call
+    /// [`NamespaceTable::flush`] first.
+    pub(super) fn snapshot(&self) -> (fjall::Iter, RowSum) {
         let base = self
             .base()
             .expect("a table that was just flushed has its database open");
-        base.db.snapshot().iter(&base.rows)
+        (
+            base.db.snapshot().range(&base.rows, ..SUM_KEY),
+            base.row_sum(),
+        )
+    }
+
+    /// Takes the sum that the rows have now as the right one. There must be only one writer.
+    pub(super) fn accept_rows(&self) -> Result<(), TableError> {
+        self.flush()?;
+        let base = self.base()?;
+        base.add_up_rows()?;
+        base.write(&Layer::new(), None)?;
+        self.shared.damage.set_memory_error(false);
+        Ok(())
+    }
+
+    /// Flips a bit in the value of the last row of the active layer before this key.
+    #[cfg(any(test, feature = "testing"))]
+    pub(super) fn flip_last_before(&self, key: &[u8]) {
+        let mut layers = self.shared.layers.write();
+        let mut values = layers
+            .active
+            .range_mut(..key.to_vec())
+            .filter_map(|(_, value)| value.as_mut());
+        let value = values.next_back().expect("a row is in memory");
+        let mut bytes = value.to_vec();
+        bytes[0] ^= 1;
+        *value = bytes.into();
     }
 
     /// Like [`Self::snapshot`], but the view can scan any range of rows.
@@ -364,9 +403,9 @@ impl Drop for NamespaceTable {
 impl TableInner {
     /// Writes the frozen layer to fjall. After a failure, reopens fjall and retries until the write succeeds or the
     /// table closes.
-    fn flush(&self, layer: &Layer) {
+    fn flush(&self, layer: &Layer, sum: RowSum) {
         let mut backoff = Backoff::new(REOPEN_PAUSE, REOPEN_PAUSE_MAX);
-        let mut outcome = self.write(layer);
+        let mut outcome = self.write(layer, sum);
         if outcome.is_err() && !base::is_full(&self.dir) {
             self.look_for_damage();
         }
@@ -380,7 +419,7 @@ impl TableInner {
             if !self.wait_for_room(backoff.next_pause()) {
                 return;
             }
-            outcome = self.reopen(layer).and_then(|()| self.write(layer));
+            outcome = self.reopen(layer).and_then(|()| self.write(layer, sum));
         }
         self.layers.write().frozen = None;
         if self.flushing.lock().failed.take().is_some() {
@@ -398,9 +437,12 @@ impl TableInner {
         }
     }
 
-    fn write(&self, layer: &Layer) -> Result<(), TableError> {
+    fn write(&self, layer: &Layer, sum: RowSum) -> Result<(), TableError> {
         let base = self.layers.read().base.clone();
-        base.ok_or_else(closed)?.write(layer)
+        if !base.ok_or_else(closed)?.write(layer, Some(sum))? {
+            self.damage.set_memory_error(true);
+        }
+        Ok(())
     }
 
     /// Waits for `pause`, and longer if the disk is still full. Returns false if the table closes.

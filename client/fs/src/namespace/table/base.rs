@@ -6,13 +6,16 @@
 //! The rows are in one keyspace. A checkpoint is loaded into a second keyspace, which replaces the first as soon as its
 //! meta row is written.
 
-use super::{KeyRange, Layer, TableError, storage};
+use super::{KeyRange, Layer, RowSum, SUM_KEY, TableError, storage, sum_of};
 use crate::memtables::{MEMTABLE_BYTES, make_room_in_memtable};
 use crate::namespace::rows::{self, META_KEY};
 use fjall::config::PartitioningPolicy;
 use fjall::{Database, Keyspace, KeyspaceCreateOptions, Slice};
 use nix::sys::statvfs::statvfs;
+use parking_lot::Mutex;
+use std::num::Wrapping;
 use std::path::Path;
+use std::sync::Arc;
 
 /// Name of the first keyspace. Each keyspace that replaces it has this name followed by a growing number.
 const FIRST_NAME: &str = "rows";
@@ -28,6 +31,8 @@ const ROOM_BYTES: u64 = 16 << 20;
 pub(super) struct Base {
     pub(super) db: Database,
     pub(super) rows: Keyspace,
+    /// The sum that the rows must have.
+    row_sum: Arc<Mutex<RowSum>>,
 }
 
 impl Base {
@@ -55,7 +60,42 @@ impl Base {
             }
             other.delete()?;
         }
+        match base.stored_sum()? {
+            Some(sum) => base.set_row_sum(sum),
+            None => base.add_up_rows()?,
+        }
         Ok(base)
+    }
+
+    /// The sum is followed by the meta row for which it holds, because an older version changes only the other rows.
+    fn stored_sum(&self) -> Result<Option<RowSum>, TableError> {
+        let meta = self.get(META_KEY)?.unwrap_or_default();
+        let row = self.get(SUM_KEY)?.unwrap_or_default();
+        let stored = row.split_first_chunk().filter(|(_, own)| **own == *meta);
+        Ok(stored.map(|(sum, _)| Wrapping(u64::from_le_bytes(*sum))))
+    }
+
+    /// Reads all rows, and takes their sum as the right one.
+    pub(super) fn add_up_rows(&self) -> Result<(), TableError> {
+        let mut sum = RowSum::default();
+        for row in self.rows.range(..SUM_KEY) {
+            let (key, value) = row.into_inner().map_err(storage("scan rows"))?;
+            sum += sum_of(&key)(Some(&value));
+        }
+        self.set_row_sum(sum);
+        Ok(())
+    }
+
+    pub(super) fn row_sum(&self) -> RowSum {
+        *self.row_sum.lock()
+    }
+
+    pub(super) fn set_row_sum(&self, sum: RowSum) {
+        *self.row_sum.lock() = sum;
+    }
+
+    fn get(&self, key: &[u8]) -> Result<Option<Slice>, TableError> {
+        self.rows.get(key).map_err(storage("read a row"))
     }
 
     fn named(db: &Database, name: &str) -> Result<Self, TableError> {
@@ -73,6 +113,7 @@ impl Base {
         Ok(Self {
             db: db.clone(),
             rows,
+            row_sum: Arc::default(),
         })
     }
 
@@ -98,18 +139,44 @@ impl Base {
             .map_err(storage("delete replaced rows"))
     }
 
-    /// Writes a layer atomically. This waits while fjall is behind with its memtables.
-    pub(super) fn write(&self, layer: &Layer) -> Result<(), TableError> {
+    /// Writes a layer atomically. This waits while fjall is behind with its memtables. Returns false if the layer
+    /// no longer has the `expected` sum. It is written anyway, and the sum of the table then shows the difference.
+    pub(super) fn write(
+        &self,
+        layer: &Layer,
+        expected: Option<RowSum>,
+    ) -> Result<bool, TableError> {
         let failed = storage("write the namespace store");
         make_room_in_memtable(&self.db, &self.rows).map_err(&failed)?;
         let mut batch = self.db.batch();
+        let mut total = self.row_sum();
+        let mut of_layer = RowSum::default();
         for (key, value) in layer {
+            let sum = sum_of(key);
+            let own = sum(value.as_deref());
+            of_layer += own;
+            if value.is_some() {
+                total += own;
+            }
+            if let Some(replaced) = self.get(key)? {
+                total -= sum(Some(&replaced));
+            }
             match value {
                 Some(value) => batch.insert(&self.rows, key.as_slice(), value.clone()),
                 None => batch.remove(&self.rows, key.as_slice()),
             }
         }
-        batch.commit().map_err(failed)
+        let difference = expected.unwrap_or(of_layer) - of_layer;
+        total += difference;
+        let meta = match layer.get(META_KEY) {
+            Some(meta) => meta.clone(),
+            None => self.get(META_KEY)?,
+        };
+        let row = [&total.0.to_le_bytes()[..], &meta.unwrap_or_default()].concat();
+        batch.insert(&self.rows, SUM_KEY, row);
+        batch.commit().map_err(failed)?;
+        self.set_row_sum(total);
+        Ok(difference.0 == 0)
     }
 
     /// Writes rows with ascending keys directly to a new file, which is much faster than writing them as a layer.

@@ -1,4 +1,4 @@
-//! Remembers that the files of fjall are damaged.
+//! Remembers that the files of fjall are damaged, or that rows have changed in memory.
 //!
 //! fjall verifies a block only when it reads it, and a start reads few of them. Without a mark, every later mount would
 //! use the damaged files again, although the journal can rebuild them.
@@ -16,7 +16,15 @@ const MARK_FILE: &str = "damaged";
 
 /// The mark of one table. Clones share it.
 #[derive(Debug, Clone)]
-pub(in crate::namespace) struct DamageMark(Arc<(PathBuf, AtomicBool)>);
+pub(in crate::namespace) struct DamageMark(Arc<Marks>);
+
+#[derive(Debug, Default)]
+struct Marks {
+    path: PathBuf,
+    is_set: AtomicBool,
+    /// It needs no file, because the stored sum of the rows stays wrong.
+    has_memory_error: AtomicBool,
+}
 
 impl DamageMark {
     /// Fails if the table in this directory is known to be damaged.
@@ -26,12 +34,30 @@ impl DamageMark {
             true => Err(TableError::Failed(
                 "an earlier mount has found damage in it".to_owned(),
             )),
-            false => Ok(Self(Arc::new((path, AtomicBool::new(false))))),
+            false => Ok(Self(Arc::new(Marks {
+                path,
+                ..Marks::default()
+            }))),
         }
     }
 
     pub(in crate::namespace) fn is_set(&self) -> bool {
-        self.0.1.load(Ordering::Acquire)
+        self.0.is_set.load(Ordering::Acquire)
+    }
+
+    pub(in crate::namespace) fn set(&self) {
+        match std::fs::write(&self.0.path, []) {
+            Ok(()) => self.0.is_set.store(true, Ordering::Release),
+            Err(error) => tracing::warn!(%error, "cannot note that the namespace store is damaged"),
+        }
+    }
+
+    pub(in crate::namespace) fn has_memory_error(&self) -> bool {
+        self.0.has_memory_error.load(Ordering::Acquire)
+    }
+
+    pub(in crate::namespace) fn set_memory_error(&self, has_error: bool) {
+        self.0.has_memory_error.store(has_error, Ordering::Release);
     }
 
     /// Converts the error of a read, and sets the mark if the cause is damage.
@@ -40,14 +66,8 @@ impl DamageMark {
         step: &'static str,
         source: fjall::Error,
     ) -> TableError {
-        let (path, is_set) = &*self.0;
         if is_damage(&source) && !self.is_set() {
-            match std::fs::write(path, []) {
-                Ok(()) => is_set.store(true, Ordering::Release),
-                Err(error) => {
-                    tracing::warn!(%error, "cannot note that the namespace store is damaged")
-                }
-            }
+            self.set();
         }
         TableError::Storage { step, source }
     }

@@ -1,6 +1,8 @@
 //! Replaces all rows at once, while readers use the table.
 
-use super::{Base, HELD_KEYS, LIVE_KEYS, Layer, META_KEY, NamespaceTable, TableError};
+use super::{
+    Base, HELD_KEYS, LIVE_KEYS, Layer, META_KEY, NamespaceTable, RowSum, TableError, sum_of,
+};
 use fjall::Slice;
 use std::sync::atomic::Ordering;
 
@@ -14,6 +16,7 @@ pub(in crate::namespace) struct Replacement {
     base: Base,
     pending: Vec<(Slice, Slice)>,
     pending_bytes: usize,
+    sum: RowSum,
 }
 
 impl std::fmt::Debug for Replacement {
@@ -34,6 +37,7 @@ impl Replacement {
         key: &[u8],
         value: &[u8],
     ) -> Result<(), TableError> {
+        self.sum += sum_of(key)(Some(value));
         if self.pending_bytes >= PENDING_BYTES_MAX {
             self.write_pending()?;
         }
@@ -56,6 +60,7 @@ impl NamespaceTable {
             base: self.base()?.successor()?,
             pending: Vec::new(),
             pending_bytes: 0,
+            sum: RowSum::default(),
         })
     }
 
@@ -67,14 +72,16 @@ impl NamespaceTable {
     ) -> Result<(), TableError> {
         rows.write_pending()?;
         let new = rows.base;
+        new.set_row_sum(rows.sum);
         // Write the meta row last, because it marks the keyspace as complete.
-        new.write(&Layer::from([(META_KEY.to_vec(), Some(meta))]))?;
+        new.write(&Layer::from([(META_KEY.to_vec(), Some(meta))]), None)?;
         self.persist()?;
         let live_bytes = new.sum(LIVE_KEYS)?;
         let held_bytes = new.sum(HELD_KEYS)?;
         let old = self.shared.layers.write().base.replace(new);
         self.shared.live_bytes.store(live_bytes, Ordering::Release);
         self.shared.held_bytes.store(held_bytes, Ordering::Release);
+        self.shared.damage.set_memory_error(false);
         if let Some(Err(error)) = old.map(Base::delete) {
             tracing::warn!(%error, "replaced rows of the namespace keep their space until the next mount");
         }

@@ -104,3 +104,60 @@ fn damage_that_a_read_has_met_keeps_the_table_from_opening_again() {
         assert!(NamespaceTable::open(dir.path()).is_err());
     }
 }
+
+fn has_its_sum(table: &NamespaceTable) -> bool {
+    table.flush().unwrap();
+    let (rows, expected) = table.snapshot();
+    let rows = rows.map(|row| row.into_inner().unwrap());
+    rows.map(|(key, value)| sum_of(&key)(Some(&value)))
+        .sum::<RowSum>()
+        == expected
+}
+
+/// A checkpoint sealed a row that had changed in memory, and replaced the journals with the right one.
+#[test]
+fn a_row_that_has_changed_in_memory_leaves_the_sum_wrong_for_good() {
+    let in_layer = |table: &NamespaceTable| table.flip_last_before(META_KEY);
+    let in_fjall = |table: &NamespaceTable| {
+        table.flush().unwrap();
+        let rows = table.base().unwrap().rows;
+        rows.insert(live_key(DatafileId(2)), encode(&51_u64))
+            .unwrap();
+    };
+    for damage in [&in_layer as &dyn Fn(&NamespaceTable), &in_fjall] {
+        let dir = scratch();
+        let table = NamespaceTable::open(dir.path()).unwrap();
+        table.commit(operation(1, &[(1, 100), (2, 70), (3, 5)]));
+        assert!(has_its_sum(&table));
+        table.commit(Layer::from([(live_key(DatafileId(3)), None)]));
+        assert!(has_its_sum(&table));
+        table.commit(operation(2, &[(2, 50)]));
+        damage(&table);
+        // The next value may have been computed from the wrong one.
+        table.commit(operation(3, &[(2, 60)]));
+        assert!(!has_its_sum(&table));
+        drop(table);
+        let table = NamespaceTable::open(dir.path()).unwrap();
+        assert!(!has_its_sum(&table));
+        table.accept_rows().unwrap();
+        assert!(has_its_sum(&table));
+    }
+}
+
+#[test]
+fn rows_that_an_older_version_has_written_get_their_sum() {
+    let dir = scratch();
+    for sequence in 1..3 {
+        let table = NamespaceTable::open(dir.path()).unwrap();
+        table.commit(operation(sequence, &[(1, sequence)]));
+        assert!(has_its_sum(&table));
+        for (key, value) in operation(10 + sequence, &[(sequence + 1, 7)]) {
+            table
+                .base()
+                .unwrap()
+                .rows
+                .insert(key, value.unwrap())
+                .unwrap();
+        }
+    }
+}
