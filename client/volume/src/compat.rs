@@ -61,7 +61,7 @@ pub(crate) mod encode {
         key: &VolumeKey,
         ids: &ObjectIds,
     ) -> Result<(ObjectHeader, Spool), EncodeError> {
-        encode_paced(store, file, key, ids, &|| false)
+        encode_paced(store, file, key, ids, &|| false).map(|object| (object.header, object.spool))
     }
 }
 

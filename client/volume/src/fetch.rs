@@ -23,6 +23,7 @@ mod choice;
 mod damaged_rows;
 mod first_reads;
 pub mod flights;
+mod for_copies;
 mod local;
 mod object;
 mod pieces;
@@ -198,6 +199,7 @@ pub struct Fetcher {
     chunks: Mutex<ByteCache<ChunksKey>>,
     /// The buffers of groups that have left `chunks`.
     group_buffers: SpareBuffers,
+    group_sums: Arc<for_copies::GroupSums>,
     chunk_flights: Flights<ChunksKey, ChunkResult>,
     /// The cache on the local disk, if the fetcher belongs to a mount.
     cache: OnceLock<Arc<Cache>>,
@@ -240,6 +242,7 @@ impl Fetcher {
             record_flights: Flights::default(),
             chunks: Mutex::new(ByteCache::new(CHUNK_CACHE_BYTES)),
             group_buffers: SpareBuffers::new(SPARE_BYTES_MAX),
+            group_sums: Arc::new(for_copies::GroupSums::new()),
             chunk_flights: Flights::default(),
             cache: OnceLock::new(),
             first_reads: Mutex::default(),
@@ -466,7 +469,7 @@ impl Fetcher {
         let (object, cipher) = self
             .read_object(object, range.clone(), class, transfer)
             .await?;
-        let open = |cipher| self.open_chunks(&object, chunks.clone(), cipher);
+        let open = |cipher| self.open_chunks(class, &object, chunks.clone(), cipher);
         match open(cipher).await {
             Err(FetchError::Chunk(error)) => {
                 let opened = self.read_around_forgery(&object, range, class, open).await;
@@ -478,12 +481,22 @@ impl Fetcher {
 
     async fn open_chunks(
         &self,
+        class: Class,
         object: &Arc<Object>,
         chunks: Chunks,
         cipher: Vec<Bytes>,
     ) -> ChunkResult {
         let (object, spare) = (Arc::clone(object), self.group_buffers.clone());
-        let open = move || object.open_chunks(chunks, &cipher, &spare);
+        let may_be_copied = class == Class::Background && object.record().stream == Stream::Data;
+        let sums = may_be_copied.then(|| Arc::clone(&self.group_sums));
+        let open = move || {
+            let open = || object.open_chunks(chunks.clone(), &cipher, &spare);
+            let plain = open()?;
+            if let Some(sums) = sums {
+                sums.note(object.key_of(&chunks), &plain, || open().ok());
+            }
+            Ok::<_, ChunkError>(plain)
+        };
         let opened = tokio::task::spawn_blocking(open).await;
         Ok(opened.map_err(|_| FetchError::Lost)??)
     }

@@ -13,6 +13,7 @@
 pub(crate) mod download;
 pub(crate) mod history;
 pub(crate) mod offline;
+pub(crate) mod repair;
 pub mod replay;
 mod taken_back;
 

@@ -488,7 +488,7 @@ impl VolumeStore {
         self.cache.awaits_metad()
     }
 
-    pub(crate) fn fetcher(&self) -> &Fetcher {
+    pub(crate) fn fetcher(&self) -> &Arc<Fetcher> {
         &self.fetcher
     }
 

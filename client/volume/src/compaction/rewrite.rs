@@ -3,6 +3,8 @@
 //! Data is read in the order in which it is stored, so that each chunk is fetched once. It is written in batches that
 //! are in the order of the files, so that a file which was written out of order becomes quick to read.
 //!
+//! Bytes get a checksum before they are last compared with their source, and must still have it when they are written.
+//!
 //! Programs have priority. While they use the mount, copying pauses after every part, unless programs write faster than
 //! compaction copies, or space is low. Copies never fill the push queue, where they would delay the push of new data.
 
@@ -13,6 +15,7 @@ use crate::store::copies::CopyWriter;
 use crate::store::copies::pause_after;
 use bytes::Bytes;
 use parking_lot::Mutex;
+use qsfs_disk::memory_errors;
 use qsfs_fs::filesystem::Relocation;
 use qsfs_fs::namespace::Time;
 use qsfs_fs::namespace::copies::PlannedCopy;
@@ -34,6 +37,22 @@ const OWNERS_PER_RECORD: usize = 64;
 const PUSH_STALL_MAX: Duration = Duration::from_secs(20);
 /// Time between two polls of the push queue.
 const PUSH_LOOK_EVERY: Duration = Duration::from_millis(10);
+/// Limit on the reads of bytes that keep differing from their source.
+const READS_MAX: usize = 3;
+const CHANGED_COPY: &str = "old data changed while it was copied";
+
+/// Bytes of a copy, with the CRC-32 that they had when they equalled their source.
+struct SourceBytes {
+    data: Bytes,
+    crc: u32,
+}
+
+impl SourceBytes {
+    fn new(data: Bytes) -> Self {
+        let crc = crc32fast::hash(&data);
+        Self { data, crc }
+    }
+}
 
 /// What compaction needs while it copies live extents: the cancellation token, the reserved disk space, and the values
 /// that decide when it pauses.
@@ -68,6 +87,27 @@ fn take_up_to(
         taken.push(copy);
     }
     taken
+}
+
+fn changed_copy(datafile: DatafileId) -> StoreError {
+    StoreError::Unavailable {
+        datafile,
+        reason: "its bytes changed in memory while they were copied".to_owned(),
+    }
+}
+
+/// Fails if written bytes lack the checksum of their source. The whole target is then dropped, because its page
+/// checksums may be wrong too, and a later compaction makes the copies again.
+fn check_unchanged(
+    copy: &PlannedCopy,
+    source_crc: Option<u32>,
+    crc: u32,
+) -> Result<(), StoreError> {
+    if source_crc.is_none_or(|source_crc| source_crc == crc) {
+        return Ok(());
+    }
+    memory_errors::note(&CHANGED_COPY);
+    Err(changed_copy(copy.datafile))
 }
 
 impl Compaction {
@@ -213,12 +253,13 @@ impl Compaction {
             }
             if let Some(salvaged) = rewrite.salvaged {
                 let data = salvaged.read(&(copy.offset..copy.offset + copy.bytes));
-                sources.extend(data.map(|data| (copy, Some(data))));
+                sources.extend(data.map(|data| (copy, Some(SourceBytes::new(data)))));
             } else if is_in_order {
                 sources.push((copy, None));
-            } else if let Some(data) = self.read(copy.datafile, copy.offset, copy.bytes) {
+            } else if let Some(mut source) = self.read(copy.datafile, copy.offset, copy.bytes) {
                 // Fetched bytes are a slice that keeps its whole chunk in memory, so they are copied.
-                sources.push((copy, Some(Bytes::copy_from_slice(&data))));
+                source.data = Bytes::copy_from_slice(&source.data);
+                sources.push((copy, Some(source)));
             } else {
                 break;
             }
@@ -239,7 +280,7 @@ impl Compaction {
     fn copy(
         &self,
         copy: &PlannedCopy,
-        mut loaded: Option<Bytes>,
+        mut loaded: Option<SourceBytes>,
         target: &mut CopyWriter,
         rewrite: &mut Rewrite<'_>,
     ) -> Result<Option<DataExtent>, CompactionError> {
@@ -252,14 +293,20 @@ impl Compaction {
                 return Err(CompactionError::Cancelled);
             }
             let bytes = (end - at).min(PART_BYTES);
-            let part = match &mut loaded {
-                Some(loaded) => Some(loaded.split_to(usize::try_from(bytes).unwrap_or(usize::MAX))),
-                None => self.read(copy.datafile, at, bytes),
-            };
-            let Some(data) = part else {
-                return Ok(None);
+            let (data, source_crc) = match &mut loaded {
+                Some(loaded) => (
+                    loaded
+                        .data
+                        .split_to(usize::try_from(bytes).unwrap_or(usize::MAX)),
+                    None,
+                ),
+                None => match self.read(copy.datafile, at, bytes) {
+                    Some(source) => (source.data, Some(source.crc)),
+                    None => return Ok(None),
+                },
             };
             let written = target.append(&data)?;
+            check_unchanged(copy, source_crc, written.crc)?;
             rewrite.claim.used(bytes);
             crc.update(&data);
             whole
@@ -276,29 +323,61 @@ impl Compaction {
                 rewrite.pause();
             }
         }
-        Ok(whole.map(|whole| DataExtent {
-            crc: crc.finalize(),
-            ..whole
-        }))
+        let crc = crc.finalize();
+        check_unchanged(copy, loaded.map(|loaded| loaded.crc), crc)?;
+        Ok(whole.map(|whole| DataExtent { crc, ..whole }))
     }
 
     /// Reads bytes of a datafile. If that fails, returns `None` and leaves the datafile alone for a while.
-    fn read(&self, datafile: DatafileId, offset: u64, bytes: u64) -> Option<Bytes> {
-        let store = self.filesystem.store();
-        let bytes = u32::try_from(bytes).expect("a part or a batch is small");
-        let read = || -> Result<Bytes, StoreError> {
-            let mut buffer = vec![0; bytes as usize];
-            if store.read_local(datafile, offset, &mut buffer)? {
-                return Ok(buffer.into());
+    fn read(&self, datafile: DatafileId, offset: u64, bytes: u64) -> Option<SourceBytes> {
+        let read = || -> Result<SourceBytes, StoreError> {
+            for _ in 0..READS_MAX {
+                match self.read_and_compare(datafile, offset, bytes)? {
+                    Some(source) => return Ok(source),
+                    None => memory_errors::note(&CHANGED_COPY),
+                }
             }
-            self.runtime
-                .block_on(store.fetch_in_background(datafile, offset, bytes))
+            Err(changed_copy(datafile))
         };
         let give_up = |error: &StoreError| {
             tracing::warn!(%datafile, %error, "a datafile cannot be compacted now, because it cannot be read");
             self.left_alone.lock().insert(datafile, Instant::now());
         };
         read().inspect_err(give_up).ok()
+    }
+
+    /// Returns `None` if the bytes differ from their source after they have got their checksum.
+    fn read_and_compare(
+        &self,
+        datafile: DatafileId,
+        offset: u64,
+        bytes: u64,
+    ) -> Result<Option<SourceBytes>, StoreError> {
+        let store = self.filesystem.store();
+        let bytes = u32::try_from(bytes).expect("a part or a batch is small");
+        let read_local = || -> Result<Option<Bytes>, StoreError> {
+            let mut buffer = vec![0; bytes as usize];
+            Ok(self
+                .local
+                .read_data(datafile, offset, &mut buffer)?
+                .then(|| buffer.into()))
+        };
+        let data = match read_local()? {
+            Some(data) => data,
+            None => self
+                .runtime
+                .block_on(store.fetch_in_background(datafile, offset, bytes))?,
+        };
+        let source = SourceBytes::new(data);
+        let is_equal = match read_local()? {
+            Some(again) => again == source.data,
+            None => {
+                let fetcher = self.volume_store.fetcher();
+                self.runtime
+                    .block_on(fetcher.has_stored_bytes(datafile, offset, &source.data))?
+            }
+        };
+        Ok(is_equal.then_some(source))
     }
 
     /// Writes the new locations of the copied data to the journal, in records of limited size.

@@ -53,7 +53,7 @@ impl DamagedRows {
     }
 
     /// Runs the `usual` read of a range of an object, and `from_remains` once damage is known to be in its way.
-    async fn read<'a, T>(
+    pub(super) async fn read<'a, T>(
         &self,
         object: &Object,
         range: Range<u64>,

@@ -9,11 +9,15 @@
 //!
 //! A checkpoint is a meta datafile with the frames begin(sequence), rows, end(number of row frames). Like any meta
 //! datafile it is committed after all data that it refers to. The head's `recover_from` then moves to it.
+//!
+//! A checkpoint replaces the journals, so it is read back first, and must have the sum of the rows that they have made.
 
 use crate::store::LocalStore;
-use crate::store::append::{KIND_CHECKPOINT_BEGIN, KIND_CHECKPOINT_END, KIND_CHECKPOINT_ROWS};
-use qsfs_disk::datafile::{Datafile, DatafileError};
-use qsfs_fs::namespace::{Namespace, NamespaceError, RowDump};
+use crate::store::append::{
+    KIND_CHECKPOINT_BEGIN, KIND_CHECKPOINT_END, KIND_CHECKPOINT_ROWS, meta_header,
+};
+use qsfs_disk::datafile::{Datafile, DatafileError, FrameView};
+use qsfs_fs::namespace::{DumpCheck, Namespace, NamespaceError, RowDump};
 use qsfs_fs::store_api::StoreError;
 use qsfs_zstor::id::DatafileId;
 
@@ -104,7 +108,8 @@ fn dump(
 ) -> Result<Datafile, CheckpointError> {
     let rows = namespace.dump()?;
     let mut file = store.create_meta(id)?;
-    if let Err(error) = write(&mut file, rows) {
+    let check = rows.check();
+    if let Err(error) = write(&mut file, rows).and_then(|()| read_back(store, id, &file, check)) {
         let path = file.path().to_owned();
         drop(file);
         if let Err(error) = store.media().remove(&path) {
@@ -124,6 +129,21 @@ fn write(file: &mut Datafile, rows: RowDump) -> Result<(), CheckpointError> {
     }
     file.append(KIND_CHECKPOINT_END, &[&batches.to_le_bytes()])?;
     Ok(())
+}
+
+fn read_back(
+    store: &LocalStore,
+    id: DatafileId,
+    file: &Datafile,
+    mut check: DumpCheck,
+) -> Result<(), CheckpointError> {
+    let mut visit = |frame: FrameView<'_>| {
+        if frame.kind == KIND_CHECKPOINT_ROWS {
+            check.rows(frame.payload);
+        }
+    };
+    Datafile::inspect(store.media(), file.path(), meta_header(id), &mut visit)?;
+    Ok(check.finish()?)
 }
 
 #[cfg(test)]

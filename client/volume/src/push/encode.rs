@@ -1,5 +1,8 @@
 //! Encoding: verifies a sealed local datafile, compresses and encrypts it, and writes the object to a spool. Two
 //! threads share the chunks, one group at a time.
+//!
+//! Journals, checkpoints and copies replace what is stored already. So each of their chunks is opened again after it
+//! has got its checksum, and is compared with the datafile. New contents pass through the cipher only once.
 
 use super::spool::{GROUP_BUFFERS, Spool};
 use crate::fetch::GROUP_BYTES;
@@ -11,10 +14,11 @@ use parking_lot::Mutex;
 use qsfs_disk::datafile::Datafile;
 use qsfs_fs::store_api::StoreError;
 use qsfs_zstor::codec::{
-    CHUNK_BYTES, ChunkEntry, ChunkError, ChunkSealer, ObjectError, ObjectHeader, ObjectIds,
-    TAG_BYTES,
+    CHUNK_BYTES, ChunkEntry, ChunkError, ChunkOpener, ChunkSealer, MemoryError, ObjectError,
+    ObjectHeader, ObjectIds, TAG_BYTES,
 };
 use qsfs_zstor::id::Stream;
+use qsfs_zstor::internal::ObjectSum;
 use qsfs_zstor::key::VolumeKey;
 use std::sync::mpsc;
 use std::time::Instant;
@@ -43,10 +47,25 @@ pub enum EncodeError {
     /// The second thread ended early.
     #[error("the second encoding thread ended early")]
     Thread,
+    /// Bytes have changed in memory. Another attempt may succeed.
+    #[error("{0}; test the memory of this machine")]
+    Memory(#[from] MemoryError),
 }
 
-/// The chunks of a group: their entries for the header, and their ciphertext.
-type SealedGroup = Result<(Vec<ChunkEntry>, Vec<u8>), EncodeError>;
+/// The chunks of a group.
+struct SealedGroup {
+    entries: Vec<ChunkEntry>,
+    cipher: Vec<u8>,
+    sum: ObjectSum,
+}
+
+/// An encrypted datafile.
+pub(crate) struct EncodedObject {
+    pub(crate) header: ObjectHeader,
+    pub(crate) spool: Spool,
+    /// What the spool had when it was filled.
+    pub(crate) sum: ObjectSum,
+}
 
 /// Size of the chunks of file contents. A chunk is the least that a read can fetch and authenticate.
 pub(crate) const DATA_CHUNK_BYTES: u32 = 64 << 10;
@@ -82,6 +101,30 @@ impl PlainReader<'_> {
             Stream::Meta => Ok(self.store.read_meta(self.file, offset, buf)?),
         }
     }
+
+    /// Checks that a group opens to what the datafile has at this offset. `buf` has the length of its plaintext.
+    fn compare(
+        &self,
+        (opener, chunk_bytes): (&ChunkOpener, u32),
+        (offset, first): (u64, u32),
+        group: &SealedGroup,
+        buf: &mut [u8],
+    ) -> Result<(), EncodeError> {
+        // The bytes may have changed in the buffer before they were sealed.
+        self.read(offset, buf)?;
+        let mut rest = &group.cipher[..];
+        let mut opened = Vec::new();
+        let originals = buf.chunks(chunk_bytes as usize);
+        for ((chunk, entry), original) in (first..).zip(&group.entries).zip(originals) {
+            let cipher = rest.split_off(..entry.cipher_bytes as usize);
+            opened.resize(original.len(), 0);
+            let result = opener.open_into(chunk, *entry, cipher.unwrap_or_default(), &mut opened);
+            if result.is_err() || opened != original {
+                return Err(MemoryError::Cipher.into());
+            }
+        }
+        Ok(())
+    }
 }
 
 /// Encodes the whole datafile into a spool. While `may_pause` returns true, groups are encoded one at a time, with a
@@ -92,7 +135,7 @@ pub(crate) fn encode_paced(
     key: &VolumeKey,
     ids: &ObjectIds,
     may_pause: &(dyn Fn() -> bool + Sync),
-) -> Result<(ObjectHeader, Spool), EncodeError> {
+) -> Result<EncodedObject, EncodeError> {
     match file.name.stream {
         Stream::Meta => verify_meta(store, file).or_else(|_| {
             store.repair_unpushed(file.name.id);
@@ -115,23 +158,33 @@ pub(crate) fn encode_paced(
     let spool = spool.map_err(EncodeError::Spool)?;
     let plain = PlainReader { store, file };
     let sealer = ChunkSealer::new(key, ids, chunk_bytes);
+    let opener = (!file.is_new).then(|| ChunkOpener::new(key, ids));
     let spare = GROUP_BUFFERS.join();
     let turn = Mutex::new(());
-    let seal = |group: u32, buf: &mut Vec<u8>| -> SealedGroup {
+    let seal = |group: u32, buf: &mut Vec<u8>| -> Result<SealedGroup, EncodeError> {
         let paced = may_pause().then(|| (turn.lock(), Instant::now()));
         let offset = u64::from(group) * u64::from(GROUP_BYTES);
         let bytes = (file.bytes - offset).min(u64::from(GROUP_BYTES));
         buf.resize(usize::try_from(bytes).unwrap_or(usize::MAX), 0);
         plain.read(offset, buf)?;
-        let mut out = spare.take(sealer.sealed_bytes_max(buf.len()));
-        let entries = sealer.seal_run(group * group_chunks, buf, &mut out)?;
+        let mut cipher = spare.take(sealer.sealed_bytes_max(buf.len()));
+        let first = group * group_chunks;
+        let sealed = SealedGroup {
+            entries: sealer.seal_run(first, buf, &mut cipher)?,
+            sum: ObjectSum::of(&cipher),
+            cipher,
+        };
+        if let Some(opener) = &opener {
+            plain.compare((opener, chunk_bytes), (offset, first), &sealed, buf)?;
+        }
         if let Some((_turn, begun)) = paced {
             std::thread::sleep(pause_after(begun));
         }
-        Ok((entries, out))
+        Ok(sealed)
     };
+    let mut sum = ObjectSum::default();
     let entries = std::thread::scope(|scope| {
-        let (sender, odd) = mpsc::sync_channel::<SealedGroup>(1);
+        let (sender, odd) = mpsc::sync_channel(1);
         let seal = &seal;
         let span = tracing::Span::current();
         scope.spawn(move || {
@@ -148,25 +201,35 @@ pub(crate) fn encode_paced(
         let mut at = header_bytes;
         let mut buf = Vec::new();
         for group in 0..groups {
-            let (group_entries, bytes) = if group % 2 == 0 {
+            let sealed = if group % 2 == 0 {
                 seal(group, &mut buf)?
             } else {
                 odd.recv().map_err(|_| EncodeError::Thread)??
             };
-            let end = at + bytes.len() as u64;
-            spool.put(bytes, at, &spare).map_err(EncodeError::Spool)?;
+            let end = at + sealed.cipher.len() as u64;
+            spool
+                .put(sealed.cipher, at, &spare)
+                .map_err(EncodeError::Spool)?;
             at = end;
-            entries.extend(group_entries);
+            entries.extend(sealed.entries);
+            sum = sum.then(sealed.sum);
         }
         drop(odd);
         Ok::<_, EncodeError>(entries)
     })?;
+    if file.name.stream == Stream::Meta {
+        // Its bytes were read without their checksums, and may have changed in the page cache since the first check.
+        verify_meta(store, file)?;
+    }
     store.drop_second_copy(file);
     let header = ObjectHeader::new(*ids, chunk_bytes, file.bytes, entries)?;
-    spool
-        .write_at(&header.encode(key), 0)
-        .map_err(EncodeError::Spool)?;
-    Ok((header, spool))
+    if !sealer.has_key(key, header.ids()) {
+        return Err(MemoryError::Cipher.into());
+    }
+    let encoded = header.encode(key);
+    let sum = ObjectSum::of_header(&header, key, &encoded)?.then(sum);
+    spool.write_at(&encoded, 0).map_err(EncodeError::Spool)?;
+    Ok(EncodedObject { header, spool, sum })
 }
 
 /// Checks the frames of a meta datafile, each of which has a checksum.

@@ -20,6 +20,8 @@ use qsfs_proto::api::{Applied, ClientReport, Head, MetadError, Mutation, Volume}
 use qsfs_proto::backoff::Backoff;
 use qsfs_zstor::codec::{ObjectHeader, PIECE_BYTES, Stripe};
 use qsfs_zstor::id::{ClientId, DatafileId, Epoch, Salt, VolumeId};
+use qsfs_zstor::internal::ObjectSum;
+use qsfs_zstor::key::VolumeKey;
 use qsfs_zstor::placement::narrowed_geometry;
 use qsfs_zstor::policy::Policy;
 use qsfs_zstor::random::os_rng;
@@ -41,6 +43,7 @@ pub struct VolumeImport {
     backends: Backends,
     /// The volume as the cluster has created it.
     pub volume: Volume,
+    key: VolumeKey,
     lease: HeldLease,
     stored_bytes: AtomicU64,
     _renewal: DropGuard,
@@ -83,6 +86,7 @@ impl VolumeImport {
             backends: Backends::new(Arc::clone(&cluster), connector).for_volume(volume.id),
             cluster,
             volume,
+            key: kit.key.for_earlier_states(),
             lease,
             stored_bytes: AtomicU64::new(0),
             _renewal: cancelled.drop_guard(),
@@ -105,9 +109,17 @@ impl VolumeImport {
         // With a salt of its own, an attempt never meets the pieces of an earlier one.
         let stripe = Stripe::of_object(header, geometry, PIECE_BYTES)?;
         let stripe = stripe.reencoded(geometry, Salt::random(&mut os_rng()))?;
+        let (header, key) = (header.clone(), self.key.clone());
+        let authenticate = move || {
+            let read =
+                |offset, buf: &mut [u8]| spool.read_at(offset, buf).map_err(TransferError::Spool);
+            ObjectSum::of_authentic(&header, &key, read, |_, _| true).map(|sum| (spool, sum))
+        };
+        let (spool, sum) = tokio::task::spawn_blocking(authenticate).await??;
         let upload = Upload::new(
             stripe,
             spool,
+            sum,
             Conditions::without_key(policy, self.lease.epoch.get()),
         );
         let route = UploadRoute {
@@ -120,6 +132,8 @@ impl VolumeImport {
         for _ in 1..ATTEMPTS_MAX {
             match upload.run(route).await {
                 Ok(stored) => return Ok(stored.record),
+                // The spool is the only copy in memory, so the recovery must read the mirror again.
+                Err(error) if error.note_memory_error() => return Err(error),
                 Err(error) => tracing::warn!(%error, "cannot store a datafile; trying again"),
             }
             // This fails if another command has taken the recovery over.

@@ -48,12 +48,12 @@ impl ReproducedStripe {
         let reproduce = move || {
             for key in key.generations().rev() {
                 for ids in &all_ids {
-                    let (header, spool) = encode_paced(&store, &file, &key, ids, &|| false)?;
+                    let object = encode_paced(&store, &file, &key, ids, &|| false)?;
                     // The size depends neither on the key nor on the salt.
-                    if header.object_bytes() != record.object_bytes {
+                    if object.header.object_bytes() != record.object_bytes {
                         return Ok(None);
                     }
-                    if let Some(made) = Self::of_object(&record, spool)? {
+                    if let Some(made) = Self::of_object(&record, object.spool)? {
                         return Ok(Some(made));
                     }
                 }

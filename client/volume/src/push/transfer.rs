@@ -15,8 +15,9 @@ use crate::store::LocalStore;
 use crate::store::catalog::LocalFile;
 use crate::store::saved_records::SavedRecords;
 use parking_lot::Mutex;
+use qsfs_disk::memory_errors;
 use qsfs_proto::api::MetadError;
-use qsfs_zstor::codec::{ObjectIds, PIECE_BYTES, Stripe, StripeError};
+use qsfs_zstor::codec::{MemoryError, ObjectIds, PIECE_BYTES, Stripe, StripeError};
 use qsfs_zstor::id::{BackendId, Salt, Stream, VolumeId};
 use qsfs_zstor::internal::{names_geometry, place_names};
 use qsfs_zstor::key::VolumeKey;
@@ -34,6 +35,8 @@ use tracing::Span;
 pub const ROW_BYTES_MAX: usize = 24 << 20;
 /// Limit on the placements that one transfer tries.
 pub const PLACEMENTS_MAX: usize = 4;
+/// After this many memory errors in a row, a transfer fails, and the push counts as blocked until a later one succeeds.
+const MEMORY_ERRORS_MAX: usize = 4;
 /// Time between two checks whether a transfer still gives way to a program that writes.
 const GIVE_WAY_LOOK_EVERY: Duration = Duration::from_millis(10);
 
@@ -61,6 +64,23 @@ pub enum TransferError {
     /// A worker thread panicked.
     #[error("encoding thread failed: {0}")]
     Thread(#[from] tokio::task::JoinError),
+}
+
+impl From<MemoryError> for TransferError {
+    fn from(error: MemoryError) -> Self {
+        Self::Encode(error.into())
+    }
+}
+
+impl TransferError {
+    /// Reports the error if bytes have changed in memory, and returns whether they have.
+    pub(super) fn note_memory_error(&self) -> bool {
+        let Self::Encode(EncodeError::Memory(error)) = self else {
+            return false;
+        };
+        memory_errors::note(error);
+        true
+    }
 }
 
 /// A stripe whose shards are all durable.
@@ -134,6 +154,25 @@ pub(super) async fn transfer_or_continue(
     interrupted: &InterruptedUploads,
     encoded: impl FnOnce() + Send,
 ) -> Result<StoredStripe, TransferError> {
+    let mut encoded = Some(encoded);
+    let mut memory_errors = 0;
+    loop {
+        let report = || encoded.take().map_or((), |encoded| encoded());
+        let stored = transfer_once(context, file, interrupted, report).await;
+        memory_errors += 1;
+        let may_repeat = stored.as_ref().is_err_and(TransferError::note_memory_error);
+        if !may_repeat || memory_errors == MEMORY_ERRORS_MAX {
+            return stored;
+        }
+    }
+}
+
+async fn transfer_once(
+    context: &TransferContext,
+    file: &Arc<LocalFile>,
+    interrupted: &InterruptedUploads,
+    encoded: impl FnOnce() + Send,
+) -> Result<StoredStripe, TransferError> {
     while context.store.push_gives_way(file) {
         tokio::time::sleep(GIVE_WAY_LOOK_EVERY).await;
     }
@@ -162,7 +201,7 @@ pub(super) async fn transfer_or_continue(
             // outage would leave tombstones.
             unfinished::note(&context.store, id, &[]).await;
         }
-        if stored.is_ok() {
+        if matches!(stored, Ok(_) | Err(TransferError::Encode(_))) {
             return stored;
         }
         // Later journals wait for this datafile, also those of the deletions that would make room.
@@ -261,7 +300,10 @@ async fn begin(
         epoch: conditions.epoch,
         salt: Salt::random(&mut os_rng()),
     };
-    let (header, spool) = {
+    if context.key.lock().repair() {
+        memory_errors::note(&"a copy of a key changed");
+    }
+    let object = {
         let context = context.clone();
         let file = Arc::clone(file);
         let span = Span::current();
@@ -272,6 +314,6 @@ async fn begin(
         };
         tokio::task::spawn_blocking(encode).await??
     };
-    let stripe = Stripe::of_object(&header, geometry, PIECE_BYTES)?;
-    Ok(Upload::new(stripe, spool, conditions))
+    let stripe = Stripe::of_object(&object.header, geometry, PIECE_BYTES)?;
+    Ok(Upload::new(stripe, object.spool, object.sum, conditions))
 }

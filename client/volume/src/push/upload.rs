@@ -22,9 +22,9 @@ use parking_lot::Mutex;
 use qsfs_link::Class;
 use qsfs_proto::api::MetadError;
 use qsfs_zdb::client::ClientError;
-use qsfs_zstor::codec::{EncodedPiece, PIECE_BYTES, ShardHashes, Stripe, StripeEncoder};
+use qsfs_zstor::codec::{EncodedPiece, MemoryError, PIECE_BYTES, Stripe};
 use qsfs_zstor::id::{BackendId, Epoch, ShardHash, Stream};
-use qsfs_zstor::internal::{SpareBuffers, names_geometry, place_names};
+use qsfs_zstor::internal::{ObjectSum, ProvenEncoder, SpareBuffers, names_geometry, place_names};
 use qsfs_zstor::placement::Placement;
 use qsfs_zstor::policy::{Geometry, Policy};
 use qsfs_zstor::record::EncodingRecord;
@@ -111,7 +111,7 @@ pub(super) struct Upload {
     /// When the upload began. This is wall-clock time, because that clock also advances while the machine sleeps.
     begun: SystemTime,
     stripe: Stripe,
-    encoder: Arc<StripeEncoder>,
+    encoder: Arc<ProvenEncoder>,
     spool: Arc<Spool>,
     group_buffers: SpareBuffers,
     progress: Mutex<Progress>,
@@ -124,7 +124,6 @@ impl Drop for Upload {
 }
 
 struct Progress {
-    hashes: ShardHashes,
     /// The backends that have acknowledged each piece, by shard and row.
     stored: BTreeMap<(usize, u32), Vec<BackendId>>,
     /// The placements that were tried, as records without hashes.
@@ -136,17 +135,21 @@ struct Progress {
 }
 
 impl Upload {
-    pub(super) fn new(stripe: Stripe, spool: Spool, conditions: Conditions) -> Self {
+    pub(super) fn new(
+        stripe: Stripe,
+        spool: Spool,
+        sum: ObjectSum,
+        conditions: Conditions,
+    ) -> Self {
         Self {
             conditions,
             stays_at_home: false,
             begun: SystemTime::now(),
             stripe,
-            encoder: Arc::new(StripeEncoder::new(stripe)),
+            encoder: Arc::new(ProvenEncoder::new(stripe, sum)),
             spool: Arc::new(spool),
             group_buffers: GROUP_BUFFERS.join(),
             progress: Mutex::new(Progress {
-                hashes: ShardHashes::new(&stripe),
                 stored: BTreeMap::new(),
                 tried: Vec::new(),
                 refused: false,
@@ -359,8 +362,10 @@ impl Attempt<'_> {
             let why = "the upload took so long that agents may have deleted its first pieces";
             return Err(TransferError::Backends(why.to_owned()));
         }
-        let hashes = self.upload.progress.lock().hashes.all();
-        let hashes = hashes.expect("every piece was encoded at least once");
+        let hashes = self.upload.encoder.finish(&self.upload.stripe)?;
+        if self.upload.encoder.has_recomputed_parity() {
+            qsfs_disk::memory_errors::note(&MemoryError::Parity);
+        }
         let record = self.upload.stripe.record(&hashes, &placement.backends)?;
         let full_policy = placement.full_policy;
         // Add the last error, because it contains the address that could not be reached.
@@ -559,7 +564,12 @@ impl Attempt<'_> {
             row?;
         }
         drop(rows);
-        Ok(pass.failed.into_inner())
+        let failed = pass.failed.into_inner();
+        // The backend keeps the damaged piece under its key, so only an upload with another salt can use that backend.
+        match failed.values().any(ClientError::is_damaged_in_memory) {
+            true => Err(MemoryError::Piece.into()),
+            false => Ok(failed),
+        }
     }
 
     /// Large datafiles are sent one after the other. Otherwise their pieces would alternate on the disks, and a reader
@@ -604,12 +614,12 @@ impl Attempt<'_> {
         let encoder = Arc::clone(&self.upload.encoder);
         let spool = Arc::clone(&self.upload.spool);
         let span = Span::current();
-        let read = move |offset: u64, buf: &mut [u8]| spool.read_at(offset, buf);
+        let read = move |offset: u64, buf: &mut [u8]| {
+            spool.read_at(offset, buf).map_err(TransferError::Spool)
+        };
         let encode =
             move || span.in_scope(|| encoder.encode_pieces(row, |shard| wanted[shard], read));
-        tokio::task::spawn_blocking(encode)
-            .await?
-            .map_err(TransferError::Spool)
+        tokio::task::spawn_blocking(encode).await?
     }
 
     async fn store_row(
@@ -639,9 +649,6 @@ impl Attempt<'_> {
             let pieces = self.paced(self.encode_row(row, wanted)).await?;
             if round == pass.last_round() && row + 1 == upload.encoder.rows() {
                 pass.sending.lock().take();
-            }
-            for piece in &pieces {
-                upload.progress.lock().hashes.add(&piece.header);
             }
             let wanted = pieces
                 .into_iter()
@@ -720,7 +727,7 @@ impl Attempt<'_> {
                 qsfs_metrics::transferred("shards", "write", bytes);
                 backends.note_stored(backend, bytes as u64);
             }
-            Err(error) if is_silence(error) && !is_last_try => {}
+            Err(error) if (is_silence(error) && !is_last_try) || error.is_damaged_in_memory() => {}
             Err(ClientError::Full { .. } | ClientError::ReadOnly { .. }) => {
                 backends.note_full(backend);
             }

@@ -42,6 +42,7 @@ pub(super) fn load_namespace(
     recover_from: DatafileId,
 ) -> Result<Loaded, MountError> {
     let files: Vec<MetaDatafile> = metas(store, recover_from);
+    Namespace::reset(&dir.rebuilt_names())?;
     // The store of the namespace panics on some damage of its files.
     let opened = std::panic::catch_unwind(|| Namespace::open(&dir.names()));
     match opened.unwrap_or(Err(NamespaceError::Unusable("its files are damaged"))) {
@@ -110,7 +111,8 @@ pub struct MetaDatafile {
     pub path: PathBuf,
 }
 
-fn metas(store: &LocalStore, recover_from: DatafileId) -> Vec<MetaDatafile> {
+/// Returns the sealed meta datafiles from an id on.
+pub(super) fn metas(store: &LocalStore, recover_from: DatafileId) -> Vec<MetaDatafile> {
     let wanted = |file: &Arc<crate::store::catalog::LocalFile>| {
         file.name.stream == Stream::Meta && file.name.id >= recover_from
     };

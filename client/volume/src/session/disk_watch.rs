@@ -146,7 +146,14 @@ async fn keep_examining(mount: &Arc<Mount>) {
 
 /// Only a standby, such as the mount of a home, is mounted again by itself.
 async fn watch_namespace(mount: &Mount, needs_new_mount: CancellationToken) {
-    while !mount.filesystem.namespace().is_damaged() {
+    let namespace = mount.filesystem.namespace();
+    while !namespace.is_damaged() {
+        // A writer repairs its rows while it runs.
+        if namespace.has_memory_error() && mount.pusher().is_none() {
+            qsfs_disk::memory_errors::note(&super::mount::CHANGED_ROWS);
+            namespace.mark_damaged();
+            return needs_new_mount.cancel();
+        }
         next_tick(EXAMINE_EVERY).await;
     }
     let remedy = "the next mount rebuilds it from the journal";

@@ -14,6 +14,7 @@ use crate::compaction::{Compaction, CompactionError};
 use crate::push::committed_data::CommittedData;
 use crate::push::{Pusher, checkpoint};
 use crate::recover::Gap;
+use crate::recover::repair::repair_namespace;
 use crate::store::LocalStore;
 use crate::store::layout::Stage;
 use crate::tail::progress::TailProgress;
@@ -27,6 +28,9 @@ use qsfs_zstor::record::EncodingRecord;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use tokio_util::sync::CancellationToken;
+
+/// What the owner is told about a namespace with a memory error.
+pub(super) const CHANGED_ROWS: &str = "names or attributes of files changed";
 
 /// The parts of a recovered volume that the session shares with its tasks.
 pub(super) struct Mount {
@@ -79,6 +83,9 @@ impl Mount {
 
     /// Gives the store the list of dead datafiles for the journal that is closed next. Blocking.
     pub(super) fn list_dead(&self) {
+        if self.namespace().has_memory_error() {
+            return;
+        }
         self.journal_released();
         if let Err(error) = self.compaction.confirm_unused() {
             tracing::warn!(%error, "cannot look for unused datafiles; they are released later");
@@ -88,7 +95,10 @@ impl Mount {
 
     /// Reclaims the space of dead data, if compaction is due. Blocking.
     pub(super) fn compact(&self, cancelled: &CancellationToken) {
-        if self.filesystem.write_period().is_none() || self.store.fenced().is_some() {
+        if self.filesystem.write_period().is_none()
+            || self.store.fenced().is_some()
+            || self.namespace().has_memory_error()
+        {
             return;
         }
         match self.free_space(cancelled) {
@@ -142,11 +152,34 @@ impl Mount {
         }
     }
 
-    /// Takes a checkpoint if one is due. Blocking.
+    /// Takes a checkpoint if one is due, and repairs rows that have changed in memory. Blocking.
     pub(super) fn take_due_checkpoint(&self) {
-        if !self.checkpoint_due() {
-            return;
+        if !self.namespace().has_memory_error() && self.checkpoint_due() {
+            self.take_checkpoint();
         }
+        if self.namespace().has_memory_error() && self.repair_namespace() && self.checkpoint_due() {
+            self.take_checkpoint();
+        }
+    }
+
+    /// Returns whether the namespace is repaired.
+    fn repair_namespace(&self) -> bool {
+        let Some(pusher) = self.pusher() else {
+            return false;
+        };
+        qsfs_disk::memory_errors::note(&CHANGED_ROWS);
+        let recover_from = pusher.status().head.recover_from;
+        let repaired = repair_namespace(&self.store, self.namespace(), recover_from);
+        match &repaired {
+            Ok(()) => self.checkpoint_wanted.store(true, Ordering::Release),
+            Err(error) => {
+                tracing::warn!(%error, "the namespace cannot be rebuilt now; the next seal tries again")
+            }
+        }
+        repaired.is_ok()
+    }
+
+    fn take_checkpoint(&self) {
         self.list_dead();
         match checkpoint::take(&self.store, self.namespace()) {
             Ok(datafile) => {

@@ -9,6 +9,7 @@ mod followers;
 mod forks;
 mod inventory;
 mod last_copies;
+mod memory_errors;
 mod names;
 mod offline;
 mod read_cache;

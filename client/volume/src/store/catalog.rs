@@ -28,6 +28,8 @@ pub struct LocalFile {
     /// Whether compaction wrote this data datafile, so that all its bytes are also committed elsewhere. The flag is not
     /// kept across mounts.
     pub copies: bool,
+    /// Whether programs have written this data datafile during this mount, so that it replaces nothing that is stored.
+    pub(crate) is_new: bool,
     pub(crate) usage: Mutex<Usage>,
 }
 
@@ -41,6 +43,7 @@ impl LocalFile {
             checkpoint: self.checkpoint,
             dead: Vec::new(),
             copies: self.copies,
+            is_new: false,
             usage: Mutex::new(self.usage.lock().clone()),
         }
     }
@@ -122,6 +125,7 @@ impl Catalog {
             checkpoint: false,
             dead: Vec::new(),
             copies: false,
+            is_new: false,
             usage: Mutex::default(),
         });
     }

@@ -174,6 +174,11 @@ impl StateDir {
         self.root.join("names")
     }
 
+    /// Directory of a second namespace store, while a running mount rebuilds the first.
+    pub(crate) fn rebuilt_names(&self) -> PathBuf {
+        self.root.join("names.rebuilt")
+    }
+
     /// Directory of the local datafiles.
     pub fn datafiles(&self) -> PathBuf {
         self.root.join("datafiles")

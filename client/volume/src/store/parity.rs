@@ -32,6 +32,7 @@ fn repair(media: &dyn Media, dir: &StateDir, name: DatafileName) -> Option<(u64,
 /// Creates the directory, and removes the side files of datafiles that were pushed, cut off or set aside.
 pub(super) fn prepare_dir(media: &dyn Media, dir: &StateDir, names: &[DatafileName]) {
     repair_notes::look_in(&dir.datafiles());
+    qsfs_disk::memory_errors::keep_in(dir.root());
     let parent = dir.parities();
     if let Err(error) = media.create_dir_all(&parent) {
         tracing::warn!(path = %parent.display(), %error, "cannot create the directory for parity");

@@ -319,6 +319,7 @@ impl LocalStore {
             checkpoint: false,
             dead: Vec::new(),
             copies: open.copies,
+            is_new: !open.copies,
             usage: Mutex::default(),
         });
         self.open_data.write().remove(&open.id);
@@ -353,6 +354,7 @@ impl LocalStore {
             checkpoint: meta.checkpoint,
             dead: meta.dead.to_vec(),
             copies: false,
+            is_new: false,
             usage: Mutex::default(),
         })))
     }

@@ -21,7 +21,7 @@ pub(crate) struct UnpushedData {
 
 impl LocalStore {
     /// The journals that are not sealed.
-    fn open_journals(&self) -> Vec<DatafileReader> {
+    pub(crate) fn open_journals(&self) -> Vec<DatafileReader> {
         let active = self.active.journal_reader();
         active
             .into_iter()

@@ -102,6 +102,7 @@ impl LocalStore {
                 checkpoint: false,
                 dead: Vec::new(),
                 copies: false,
+                is_new: false,
                 usage: Mutex::default(),
             });
         }

@@ -1,0 +1,86 @@
+//! Bits that flip in the memory of a writer.
+
+use super::*;
+
+async fn checkpoint(session: &Session) {
+    let mount = Arc::clone(&session.mount);
+    mount
+        .checkpoint_wanted
+        .store(true, std::sync::atomic::Ordering::Release);
+    let take = move || mount.take_due_checkpoint();
+    tokio::task::spawn_blocking(take).await.unwrap();
+    sync(session).await.unwrap();
+}
+
+/// A checkpoint sealed an extent that had changed in memory, and the file had other bytes for good.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_changed_row_is_rebuilt_from_the_checkpoint_and_all_journals() {
+    let cluster = FakeCluster::new("2+1", 0, 1);
+    let temp = tempfile::tempdir().unwrap();
+    let session = begin(&cluster, &temp.path().join("first")).await;
+    session.tasks.cancel();
+    session.stop_event_loop().await.unwrap();
+    let files = [
+        "in the checkpoint",
+        "in a pushed journal",
+        "in the open journal",
+    ];
+    write(&session, files[0], &contents(0, 9_000));
+    checkpoint(&session).await;
+    let former = cluster.volume_now().head.recover_from;
+    write(&session, files[1], &contents(1, 9_000));
+    sync(&session).await.unwrap();
+    write(&session, files[2], &contents(2, 9_000));
+    let namespace = session.filesystem.namespace();
+    namespace.damage_an_extent();
+    namespace.flush().unwrap();
+    assert!(namespace.has_memory_error());
+    checkpoint(&session).await;
+    assert!(!namespace.has_memory_error());
+    assert!(cluster.volume_now().head.recover_from > former);
+    let check = async |session: &Session| {
+        for (seed, name) in (0..).zip(files) {
+            assert!(
+                read(session, name).await.unwrap() == contents(seed, 9_000),
+                "{name}"
+            );
+        }
+    };
+    check(&session).await;
+    session.end(soon(), &|_| {}).await.unwrap();
+    check(&begin(&cluster, &temp.path().join("second")).await).await;
+}
+
+/// Compaction copied a byte that had changed in the cache of decrypted chunks, and gave it fresh checksums.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn compaction_copies_no_byte_that_has_changed_in_the_cache() {
+    let cluster = FakeCluster::new("2+1", 0, 1);
+    let temp = tempfile::tempdir().unwrap();
+    let session = begin(&cluster, temp.path()).await;
+    let data = contents(1, 200_000);
+    write(&session, "old", &data);
+    sync(&session).await.unwrap();
+    session.evict_all();
+    assert!(read(&session, "old").await.unwrap() == data);
+    let is_data = |record: &&EncodingRecord| record.stream == Stream::Data;
+    let datafile = cluster
+        .metad()
+        .records
+        .values()
+        .find(is_data)
+        .unwrap()
+        .datafile;
+    session.fetcher.damage_cached_group(datafile);
+    session.mount.compaction.require([datafile].into());
+    until("the datafile is compacted", async || {
+        let mount = Arc::clone(&session.mount);
+        tokio::task::spawn_blocking(move || mount.seal_journal())
+            .await
+            .unwrap();
+        sync(&session).await.unwrap();
+        !cluster.metad().records.contains_key(&datafile)
+    })
+    .await;
+    session.evict_all();
+    assert!(read(&session, "old").await.unwrap() == data);
+}
