@@ -9,8 +9,10 @@
 //! session each end in the next number. Keys of these tables are therefore cut after a fixed number of bytes, and rows
 //! with the same first part form a *run*. There are few runs, and a new row usually goes to the end of one. That is
 //! faster than searching a map of all keys.
+//!
+//! Rows may stay here for weeks, so each has a checksum.
 
-use super::kv::{Changed, RowKey};
+use super::kv::{Changed, KvError, RowKey};
 use super::row::Table;
 use smallvec::SmallVec;
 use std::collections::BTreeMap;
@@ -68,21 +70,47 @@ impl KeyTail {
 
 type Value = Option<Vec<u8>>;
 
-/// The rows of a run, in order. Most rows of other tables are alone in their run.
-type Run = SmallVec<[(KeyTail, Value); 1]>;
+/// The change of one key.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct ChangedRow {
+    tail: KeyTail,
+    /// The checksum of the whole key and the value.
+    crc: u32,
+    pub(super) value: Value,
+}
 
-fn search(run: &Run, tail: KeyTail) -> Result<usize, usize> {
-    match run.last() {
-        Some((last, _)) if *last < tail => Err(run.len()),
-        _ => run.binary_search_by_key(&tail, |(tail, _)| *tail),
+fn crc_of(key: &[u8], value: Option<&[u8]>) -> u32 {
+    let mut hasher = crc32fast::Hasher::new_with_initial(value.is_some().into());
+    hasher.update(key);
+    hasher.update(value.unwrap_or_default());
+    hasher.finalize()
+}
+
+impl ChangedRow {
+    /// Fails if the row is not as it was inserted under this key.
+    pub(super) fn check(&self, key: &[u8]) -> Result<(), KvError> {
+        match crc_of(key, self.value.as_deref()) == self.crc {
+            true => Ok(()),
+            false => Err(KvError::changed_in_memory()),
+        }
     }
 }
 
-fn put(run: &mut Run, tail: KeyTail, value: Value) -> Option<Value> {
-    match search(run, tail) {
-        Ok(at) => Some(std::mem::replace(&mut run[at].1, value)),
+/// The rows of a run, in order. Most rows of other tables are alone in their run.
+type Run = SmallVec<[ChangedRow; 1]>;
+
+fn search(run: &Run, tail: KeyTail) -> Result<usize, usize> {
+    match run.last() {
+        Some(last) if last.tail < tail => Err(run.len()),
+        _ => run.binary_search_by_key(&tail, |row| row.tail),
+    }
+}
+
+fn put(run: &mut Run, row: ChangedRow) -> Option<Value> {
+    match search(run, row.tail) {
+        Ok(at) => Some(std::mem::replace(&mut run[at], row).value),
         Err(at) => {
-            run.insert(at, (tail, value));
+            run.insert(at, row);
             None
         }
     }
@@ -97,10 +125,40 @@ pub struct Changes {
 impl Changes {
     /// The change of a key, if there is one.
     pub fn get(&self, key: &[u8]) -> Option<&Value> {
+        Some(&self.row(key)?.value)
+    }
+
+    /// Like [`Self::get`], but fails if the row has changed in memory.
+    #[doc(hidden)]
+    pub fn get_intact(&self, key: &[u8]) -> Result<Option<&Value>, KvError> {
+        let row = self.row(key);
+        row.map(|row| row.check(key).map(|()| &row.value))
+            .transpose()
+    }
+
+    /// Fails if any row has changed in memory.
+    #[doc(hidden)]
+    pub fn check(&self) -> Result<(), KvError> {
+        let mut all = self.runs.iter().flat_map(|(before, run)| rows(before, run));
+        all.try_for_each(|(key, row)| row.check(&key))
+    }
+
+    /// Flips a bit of a value, as a faulty module would. It is for tests.
+    #[doc(hidden)]
+    pub fn damage_a_value(&mut self) {
+        let mut values = self
+            .runs
+            .values_mut()
+            .flatten()
+            .filter_map(|row| row.value.as_mut()?.first_mut());
+        *values.next().expect("a row has a value") ^= 1;
+    }
+
+    fn row(&self, key: &[u8]) -> Option<&ChangedRow> {
         let (before, tail) = key.split_at(cut(key));
         let run = self.runs.get(before)?;
         let at = search(run, KeyTail::of(tail)).ok()?;
-        Some(&run[at].1)
+        Some(&run[at])
     }
 
     /// Sets the change of a key. Returns the previous one.
@@ -113,11 +171,15 @@ impl Changes {
             tail.len() <= TAIL_BYTES_MAX,
             "no key of its table is so long"
         );
-        let tail = KeyTail::of(tail);
+        let row = ChangedRow {
+            tail: KeyTail::of(tail),
+            crc: crc_of(key, value.as_deref()),
+            value,
+        };
         if let Some(run) = self.runs.get_mut(before) {
-            return put(run, tail, value);
+            return put(run, row);
         }
-        let run = Run::from_buf([(tail, value)]);
+        let run = Run::from_buf([row]);
         self.runs.insert(RowKey::from_slice(before), run);
         None
     }
@@ -127,7 +189,7 @@ impl Changes {
         let (before, tail) = key.split_at(cut(key));
         let run = self.runs.get_mut(before)?;
         let at = search(run, KeyTail::of(tail)).ok()?;
-        let (_, value) = run.remove(at);
+        let value = run.remove(at).value;
         if run.is_empty() {
             self.runs.remove(before);
         }
@@ -145,8 +207,8 @@ impl Changes {
                 Entry::Vacant(place) => drop(place.insert(run)),
                 Entry::Occupied(known) => {
                     let known = known.into_mut();
-                    for (tail, value) in run {
-                        put(known, tail, value);
+                    for row in run {
+                        put(known, row);
                     }
                 }
             }
@@ -155,7 +217,7 @@ impl Changes {
 
     /// Approximate memory in bytes.
     pub fn bytes(&self) -> usize {
-        let row = |(_, value): &(KeyTail, Value)| ROW_BYTES + value.as_ref().map_or(0, Vec::len);
+        let row = |row: &ChangedRow| ROW_BYTES + row.value.as_ref().map_or(0, Vec::len);
         let runs = self.runs.values();
         let runs = runs.map(|run| RUN_BYTES + run.iter().map(row).sum::<usize>());
         runs.sum()
@@ -175,10 +237,20 @@ impl Changes {
     pub fn iter(&self) -> impl Iterator<Item = (RowKey, &Value)> {
         let runs = self.runs.iter();
         runs.flat_map(|(before, run)| rows(before, run))
+            .map(|(key, row)| (key, &row.value))
     }
 
     /// The changes of `[from, until)`, in key order.
     pub fn range(&self, from: &[u8], until: &[u8]) -> impl Iterator<Item = (RowKey, &Value)> {
+        self.rows_in(from, until)
+            .map(|(key, row)| (key, &row.value))
+    }
+
+    pub(super) fn rows_in(
+        &self,
+        from: &[u8],
+        until: &[u8],
+    ) -> impl Iterator<Item = (RowKey, &ChangedRow)> {
         let runs = (from < until).then(|| {
             let first = &from[..cut(from)];
             let last = &until[..cut(until)];
@@ -192,7 +264,7 @@ impl Changes {
             let place = |bound: &RowKey| {
                 let (its, tail) = bound.split_at(cut(bound));
                 let tail = KeyTail::of(tail);
-                (its == before.as_slice()).then(|| run.partition_point(|(known, _)| *known < tail))
+                (its == before.as_slice()).then(|| run.partition_point(|row| row.tail < tail))
             };
             let begin = place(&from).unwrap_or(0);
             let end = place(&until).unwrap_or(run.len());
@@ -203,10 +275,9 @@ impl Changes {
 
 fn rows<'a>(
     before: &'a RowKey,
-    run: &'a [(KeyTail, Value)],
-) -> impl Iterator<Item = (RowKey, &'a Value)> {
-    run.iter()
-        .map(move |(tail, value)| (key_of(before, *tail), value))
+    run: &'a [ChangedRow],
+) -> impl Iterator<Item = (RowKey, &'a ChangedRow)> {
+    run.iter().map(move |row| (key_of(before, row.tail), row))
 }
 
 fn key_of(before: &RowKey, tail: KeyTail) -> RowKey {
@@ -222,7 +293,7 @@ impl IntoIterator for Changes {
     fn into_iter(self) -> Self::IntoIter {
         Box::new(self.runs.into_iter().flat_map(|(before, run)| {
             run.into_iter()
-                .map(move |(tail, value)| (key_of(&before, tail), value))
+                .map(move |row| (key_of(&before, row.tail), row.value))
         }))
     }
 }

@@ -59,7 +59,19 @@ pub enum KvError {
     },
 }
 
+const CHANGED_IN_MEMORY: &str = "a row has changed in memory";
+
 impl KvError {
+    pub(super) fn changed_in_memory() -> Self {
+        Self::Damaged(CHANGED_IN_MEMORY.to_owned())
+    }
+
+    /// Whether the damage is only in memory.
+    #[doc(hidden)]
+    pub fn is_memory_error(&self) -> bool {
+        matches!(self, Self::Damaged(text) if text == CHANGED_IN_MEMORY)
+    }
+
     /// Converts an error of a read: data that the disk cannot return is lost, so `EIO` counts as damage.
     #[must_use]
     pub fn of_read(self) -> Self {
@@ -172,7 +184,7 @@ pub fn overlaid(
     }
     let mut over: Vec<_> = layers
         .iter()
-        .map(|layer| layer.range(from, until).peekable())
+        .map(|layer| layer.rows_in(from, until).peekable())
         .collect();
     let mut below = None;
     let mut ended = false;
@@ -195,7 +207,8 @@ pub fn overlaid(
         };
         for layer in &mut over {
             if let Some((_, newer)) = layer.next_if(|(k, _)| *k == key) {
-                value.clone_from(newer);
+                value.clone_from(&newer.value);
+                newer.check(&key)?;
             }
         }
         found.extend(value.map(|value| (key, value)));

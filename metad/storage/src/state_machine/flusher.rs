@@ -188,6 +188,8 @@ impl Flusher {
             }
             flush.replace(&old, &rows)?;
         }
+        // The new blocks have their checksums now, so no row can change unnoticed after this check.
+        layers.iter().try_for_each(|layer| layer.check())?;
         if flush.edits.is_empty() {
             return Ok(directory.clone());
         }

@@ -39,6 +39,9 @@ pub const RECENT_BYTES_MAX: usize = 8 << 20;
 /// At this many times [`RECENT_BYTES_MAX`], commits have to wait for a move.
 pub const RECENT_TIMES_MAX: usize = 3;
 
+/// What the owner is told about a memory error.
+pub(super) const CHANGED_ROW: &str = "a row of the metadata changed";
+
 /// Rows read from a block at once.
 const BLOCK_PAGE_ROWS: usize = 64;
 
@@ -91,6 +94,9 @@ impl Inner {
         if let Err(error) = &result
             && error.is_rot()
         {
+            if error.is_memory_error() {
+                qsfs_disk::memory_errors::note(&CHANGED_ROW);
+            }
             self.rot.get_or_init(|| error.to_string());
             self.has_rot.send_replace(true);
         }
@@ -261,6 +267,11 @@ impl Rows {
         self.inner.rot.get().cloned()
     }
 
+    #[cfg(test)]
+    pub(super) fn damage_a_recent_row(&self) {
+        self.inner.layers.write().recent.damage_a_value();
+    }
+
     pub(super) fn watch_rot(&self) -> watch::Receiver<bool> {
         self.inner.has_rot.subscribe()
     }
@@ -277,7 +288,7 @@ impl Kv for Rows {
         let layers = self.inner.layers.read();
         let frozen = layers.frozen.iter().rev().map(AsRef::as_ref);
         for layer in std::iter::once(&layers.recent).chain(frozen) {
-            if let Some(value) = layer.get(key) {
+            if let Some(value) = self.inner.remember_damage(layer.get_intact(key))? {
                 return Ok(value.as_deref().map(read).is_some());
             }
         }
@@ -314,7 +325,8 @@ impl Kv for Rows {
         let frozen = layers.frozen.iter().map(AsRef::as_ref);
         let over: Vec<&Changes> = frozen.chain([&layers.recent]).collect();
         let mut stored = BlockCursor::new(&self.inner, &layers.directory, from);
-        kv::overlaid(&over, || stored.next(until), (from, until), max)
+        let found = kv::overlaid(&over, || stored.next(until), (from, until), max);
+        self.inner.remember_damage(found)
     }
 }
 
@@ -343,7 +355,8 @@ impl Kv for View {
     fn range(&self, from: &[u8], until: &[u8], max: usize) -> Result<Vec<Pair>, KvError> {
         let over: Vec<&Changes> = self.frozen.iter().map(AsRef::as_ref).collect();
         let mut stored = BlockCursor::new(&self.inner, &self.directory, from);
-        kv::overlaid(&over, || stored.next(until), (from, until), max)
+        let found = kv::overlaid(&over, || stored.next(until), (from, until), max);
+        self.inner.remember_damage(found)
     }
 }
 

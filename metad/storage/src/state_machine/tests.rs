@@ -449,6 +449,29 @@ impl KvStore for MemoryStore {
     }
 }
 
+/// A bit that flipped in a record in memory was stored with a fresh checksum, although the log had the right record.
+#[test]
+fn a_row_that_has_changed_in_memory_is_neither_read_nor_stored() {
+    let store = Arc::new(MemoryStore::default());
+    let kv = Rows::open_on(store.clone(), 0, true).unwrap();
+    let key = RowKey::from_slice(b"key");
+    kv.commit([(key.clone(), Some(vec![7; 9]))].into_iter().collect());
+    kv.damage_a_recent_row();
+    assert!(kv.get(&key).unwrap_err().is_memory_error());
+    assert!(kv.rot().is_some());
+    assert!(
+        kv.range(&[], &[u8::MAX; 16], 10)
+            .unwrap_err()
+            .is_memory_error()
+    );
+    assert!(kv.view().page(&[], 10).unwrap_err().is_memory_error());
+    assert!(kv.flush().unwrap_err().is_memory_error());
+    assert_eq!(
+        Rows::open_on(store, 0, true).unwrap().get(&key).unwrap(),
+        None
+    );
+}
+
 /// Checksums were only checked at start. A row that was damaged later was read, and the result of apply depended on it.
 #[test]
 fn a_page_that_is_damaged_after_opening_is_an_error_for_every_read() {
