@@ -26,6 +26,7 @@ mod elections;
 mod emulation;
 mod failover;
 mod filled_cluster;
+mod flipped_bits;
 mod followers;
 mod fsck;
 mod full_cluster;

@@ -33,7 +33,11 @@ fn metad(cluster: &ThreeLocations) -> MetadClient {
         .unwrap()
 }
 
-async fn connect(cluster: &ThreeLocations, backend: BackendId, identity: &Identity) -> ZdbClient {
+pub(crate) async fn connect(
+    cluster: &ThreeLocations,
+    backend: BackendId,
+    identity: &Identity,
+) -> ZdbClient {
     let backends = metad(cluster).backends().await.unwrap();
     let clients = ShardClients::new(&backends, identity).unwrap();
     clients.client(backend).unwrap().clone()
