@@ -13,8 +13,9 @@ use crate::policy::Geometry;
 
 /// Bytes of every shard that are summed at a time. The sum stays in the processor's cache.
 const STRIP_BYTES: usize = 16 << 10;
-/// The root of `g`. It is the index of no shard.
-const ROOT: u8 = u8::MAX;
+/// The root of `g`. It is the index of no shard. A damaged table makes equal errors in all shards with one coefficient.
+/// With this root, these cancel out in no geometry below 30 shards.
+const ROOT: u8 = 250;
 
 fn power(base: u8, exponent: usize) -> u8 {
     (0..exponent).fold(1, |result, _| product(result, base))
@@ -94,6 +95,7 @@ mod tests {
     use proptest::prelude::*;
     use proptest::sample::Index;
     use rand::{RngCore as _, SeedableRng as _};
+    use std::collections::BTreeSet;
 
     fn slices(row: &[Vec<u8>]) -> Vec<&[u8]> {
         row.iter().map(Vec::as_slice).collect()
@@ -129,15 +131,23 @@ mod tests {
         }
     }
 
-    /// A damaged table gives the same error in all parity shards that use the same coefficient.
     #[test]
-    fn equal_errors_in_several_copies_do_not_cancel_out() {
-        for parity in 1..=5 {
-            let geometry = Geometry::new(1, parity).unwrap();
-            let mut row = encoded(geometry, 100, 1);
-            for shard in 1..geometry.total() {
-                row[shard][7] ^= 1;
-                assert!(!ParityCheck::new(geometry).holds(&slices(&row)));
+    fn the_errors_of_a_damaged_table_do_not_cancel_out() {
+        let geometries = (2..30).flat_map(|total| {
+            (1..total).map(move |data| Geometry::new(data, total - data).unwrap())
+        });
+        for geometry in geometries {
+            // With these data, the parity is the matrix of the coefficients.
+            let unit = |shard| Vec::from_iter((0..geometry.data()).map(|at| u8::from(at == shard)));
+            let mut right = Vec::from_iter((0..geometry.total()).map(unit));
+            let (data, parity) = right.split_at_mut(geometry.data());
+            StripeCoder::new(geometry).parity(data, parity);
+            let check = ParityCheck::new(geometry);
+            for damaged in BTreeSet::from_iter(parity.concat()) {
+                let mut row = right.clone();
+                let products = row[geometry.data()..].iter_mut().flatten();
+                products.for_each(|product| *product ^= u8::from(*product == damaged));
+                assert!(!check.holds(&slices(&row)), "{geometry}, {damaged}");
             }
         }
     }
