@@ -358,6 +358,13 @@ impl OpenDisks {
         }
     }
 
+    /// Lets an extraction of the state of a mirror that was opened last take missing files from an earlier state.
+    pub(crate) fn allow_earlier_files(&self, volume: &mut DiskVolume) {
+        if let Some(chosen) = self.mirror_state() {
+            self.mirrors[chosen.mirror].allow_earlier_files(volume, chosen.file);
+        }
+    }
+
     /// Returns the retained states that the label and the stored backup list, the oldest first.
     async fn retained_states(&self) -> anyhow::Result<Vec<RetainedState>> {
         let (Some(label), OpenSource::Disks(disks, _)) = (&self.given.label, &self.source) else {
@@ -499,7 +506,10 @@ impl OpenDisks {
 
 /// Returns the name by which `--state` and a mount reach a complete state.
 pub(crate) fn state_name(state: &CompleteState) -> String {
-    format!("{JOURNAL_PREFIX}{}", state.journal)
+    match state.mirror_state {
+        Some(number) => number.to_string(),
+        None => format!("{JOURNAL_PREFIX}{}", state.journal),
+    }
 }
 
 /// Names the newest complete state and says how to get it, or says why the search for it has failed.
@@ -510,8 +520,11 @@ pub(crate) fn describe_complete(
     match found {
         None => String::new(),
         Some(Ok(state)) => format!(
-            "note: the last complete state on these disks is that of {time}. To get exactly that state, extract with \
+            "note: the last complete state {place} is that of {time}. To get exactly that state, extract with \
              `--state {name}`, or mount `{volume}@{name}`\n",
+            place = state
+                .mirror_state
+                .map_or("on these disks", |_| "in that mirror"),
             time = format_utc(state.changed_ms),
             name = state_name(state)
         ),

@@ -111,7 +111,11 @@ async fn open_state(
             None => "",
         })?;
     }
-    let volume = disks.open_state(state, false).await?;
+    let mut volume = disks.open_state(state, false).await?;
+    // A user who names a state gets exactly that state.
+    if arguments.state.is_none() {
+        disks.allow_earlier_files(&mut volume);
+    }
     let chosen = disks.mirror_state().map(|chosen| chosen.file.to_string());
     dir.choose_state(chosen.unwrap_or_default());
     Ok(volume)

@@ -35,6 +35,7 @@ use crate::disks::DiskError;
 use crate::disks::versions::EarlierFiles;
 use crate::disks::volume::DiskVolume;
 use crate::scratch_table::ScratchTable;
+use fill_in::EarlierSource;
 use finish::CopiedFiles;
 use list_file::Scope;
 use names::NameRules;
@@ -104,7 +105,8 @@ pub fn extract(
     runtime: &Handle,
     progress: &dyn Fn(ExtractProgress),
 ) -> Result<CopiedFiles, DiskError> {
-    let earlier_states = volume.earlier_states.take();
+    let on_disks = volume.earlier_states.take().map(EarlierSource::Disks);
+    let earlier_source = on_disks.or(volume.earlier_in_mirror.take().map(EarlierSource::Mirror));
     let roots = plan::resolve(&volume.filesystem, paths)?;
     let sequence = volume.filesystem.namespace().applied_sequence();
     let gaps = volume.gaps.as_ref().map(|gaps| &gaps.journals);
@@ -137,8 +139,8 @@ pub fn extract(
     let bytes = extraction.make_plan(&root, &roots)?;
     progress(ExtractProgress::CopyBegins(bytes));
     extraction.copy_all(runtime)?;
-    if let Some(states) = earlier_states {
-        extraction.fill_in(*states, dir, runtime)?;
+    if let Some(source) = earlier_source {
+        extraction.fill_in(source, dir, runtime)?;
     }
     extraction.report_incomplete()?;
     extraction.link_all()?;

@@ -55,6 +55,11 @@ pub enum RestoreError {
         "all its copies lack the same part; add --accept-loss to this command to save the rest"
     )]
     NoChunk,
+    /// The mirrors have got the object only after it was damaged.
+    #[error(
+        "the given mirrors have got only what was left of it, but `qsfs extract` may find its files there"
+    )]
+    OnlyRemains,
     /// The hashes of the record are unknown, or are those of another encryption.
     #[error(
         "its copy cannot be verified; add --accept-loss to this command to store its contents anew"
@@ -113,7 +118,11 @@ impl RestoreError {
     const fn is_final(&self) -> bool {
         matches!(
             self,
-            Self::NoCopy | Self::NoChunk | Self::OtherHashes | Self::RetiredKey(_)
+            Self::NoCopy
+                | Self::NoChunk
+                | Self::OnlyRemains
+                | Self::OtherHashes
+                | Self::RetiredKey(_)
         )
     }
 
@@ -122,6 +131,7 @@ impl RestoreError {
         match self {
             Self::NoCopy
             | Self::NoChunk
+            | Self::OnlyRemains
             | Self::OtherHashes
             | Self::NoRecord
             | Self::NoJournal(_)
@@ -147,6 +157,9 @@ pub struct RestoreReport {
     pub restored: BTreeSet<u64>,
     /// The others, each with the reason.
     pub not_restored: BTreeMap<u64, String>,
+    /// Those of which the sources have only what was left after the damage.
+    #[serde(skip)]
+    pub only_remains: BTreeSet<u64>,
 }
 
 /// The copies of a volume outside its cluster.
@@ -224,6 +237,9 @@ impl<'a> DatafileRestorer<'a> {
                     {
                         return Err(error);
                     }
+                    if matches!(error, RestoreError::OnlyRemains) {
+                        report.only_remains.insert(id.0);
+                    }
                     report.restored.remove(&id.0);
                     report.not_restored.insert(id.0, error.to_string());
                 }
@@ -246,7 +262,12 @@ impl<'a> DatafileRestorer<'a> {
                     continue;
                 }
                 match object::gather(&self.copies, WantedObject::Unrecorded(DatafileId(id))).await {
-                    Ok(versions) => versions[0].save(&path).map_err(TransferError::Spool)?,
+                    Ok(versions) => {
+                        versions[0].save(&path).map_err(TransferError::Spool)?;
+                        if versions[0].is_only_remains() {
+                            report.only_remains.insert(id);
+                        }
+                    }
                     Err(error) if error.is_final() => reason = error,
                     Err(error) => return Err(error),
                 }
@@ -333,6 +354,9 @@ impl<'a> DatafileRestorer<'a> {
             .map(|dir| dir.join(record.datafile.0.to_string()));
         if let Some(path) = &rest {
             versions[0].save(path).map_err(TransferError::Spool)?;
+        }
+        if versions[0].is_only_remains() {
+            return Err(RestoreError::OnlyRemains);
         }
         let stripes = versions
             .into_iter()

@@ -214,7 +214,12 @@ impl AcceptArguments {
             };
         };
         let mut damaged = outcome.damaged_datafiles.iter();
-        match damaged.find(|id| !copies.dir.join(id.to_string()).exists()) {
+        let is_lacking = |id: &u64| {
+            let mut reports = outcome.restore.iter();
+            !copies.dir.join(id.to_string()).exists()
+                || reports.any(|report| report.only_remains.contains(id))
+        };
+        match damaged.find(|id| is_lacking(id)) {
             None => Ok(()),
             Some(id) => Err(unused_copy(&format!(
                 "the sources lack datafile {id}, but may have its files from before a compaction. First try to get \

@@ -370,7 +370,9 @@ fn nothing_is_given_up_while_a_mirror_delivers_nothing_of_the_datafile() {
         return;
     };
     cluster.run("mirror files ~/usb").ok();
-    zero_sector(&cluster, |key| key == stripe.piece_key(2, 2));
+    let backends = Backends::of(&cluster);
+    let keys = (0..3).flat_map(|shard| stripe.shard_keys(shard));
+    keys.for_each(|key| backends.delete(&record, key));
     let file = cluster.shell(&format!("find usb -size {}c", record.object_bytes + 32));
     let file = file.trim();
     cluster.shell(&format!("cp {file} whole && truncate -s 0 {file}"));
@@ -381,6 +383,53 @@ fn nothing_is_given_up_while_a_mirror_delivers_nothing_of_the_datafile() {
     cluster.shell(&format!("cp whole {file}"));
     check(&mut cluster, accept, 0);
     assert_eq!(failing(&cluster, "mnt/.snapshots/kept"), [""; 0]);
+}
+
+/// The copier had saved a part of the damaged datafile, so the loss was accepted although an earlier state had the files.
+#[test]
+fn files_that_a_mirror_has_from_before_a_compaction_are_not_given_up() {
+    let Some(mut cluster) = patient_three_locations() else {
+        return;
+    };
+    cluster.run("volume set files --policy 2+1 --apply").ok();
+    cluster.run("umount ~/mnt").ok();
+    cluster.kill("client");
+    cluster.mount();
+    cluster.shell("mkdir expected/d; for n in $(seq 10 69); do head -c 400000 /dev/urandom > expected/d/$n; done");
+    cluster.shell("cp -r expected/d mnt/");
+    cluster.run("sync ~/mnt").ok();
+    cluster.run("mirror files ~/usb").ok();
+    let backends = Backends::of(&cluster);
+    let first = backends.largest_data().0.datafile;
+    cluster.shell("rm expected/d/[1-5]? mnt/d/[1-5]?");
+    wait_for("the compaction", || {
+        cluster.run("sync ~/mnt").ok();
+        holds(backends.largest_data().0.datafile != first, "not compacted")
+    });
+    cluster.run("cache evict --all ~/mnt").ok();
+    let (_, stripe) = backends.largest_data();
+    for shard in [0, 2] {
+        zero_sector(&cluster, |key| key == stripe.piece_key(shard, 2));
+    }
+    check(&mut cluster, "--read-data --repair", 14);
+    wait_for("a state with a gap", || {
+        let copied = cluster.run("mirror files ~/usb");
+        holds(copied.stdout.contains("an incomplete copy"), copied.stderr)
+    });
+    cluster
+        .run(&format!(
+            "fsck files {KIT} --repair --from ~/usb --accept-loss --apply"
+        ))
+        .code_is(14)
+        .fails_naming(&["qsfs extract", "--without-copies"]);
+    let extracted = cluster
+        .run(&format!("extract {KIT} --from ~/usb --to ~/out d"))
+        .ok();
+    assert_has(
+        &extracted.stdout,
+        &["from the last complete state", "`--state 1`"],
+    );
+    cluster.shell("diff -r expected/d out/d");
 }
 
 /// The mirror got nothing of a datafile of which the cluster could still read half.

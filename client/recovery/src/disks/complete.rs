@@ -28,6 +28,8 @@ pub struct CompleteState {
     pub journal: DatafileId,
     /// The time of its last operation, in ms since the Unix epoch.
     pub changed_ms: u64,
+    /// Its number, if it is a state of a mirror.
+    pub mirror_state: Option<u64>,
 }
 
 /// The states on the disks that lead to an open state.
@@ -153,6 +155,7 @@ impl EarlierStates {
                 let complete = CompleteState {
                     journal: span.id,
                     changed_ms: time_ms(namespace.clock()),
+                    mirror_state: None,
                 };
                 found = Some((at, complete));
             }

@@ -1,6 +1,7 @@
 //! Opens a state of a mirror. The state names its datafiles, so no search is needed, and only the lists and the ranges
 //! that a read needs are downloaded.
 
+pub(crate) mod earlier;
 pub(crate) mod listed;
 pub(crate) mod set;
 

@@ -4,6 +4,7 @@ use super::complete::EarlierStates;
 use super::contents::{CountedUses, DatafileSource, DiskContents, DiskStore, StripeSource};
 use super::gaps::{GapReplay, PassedGaps};
 use super::index::PieceIndex;
+use super::mirror::earlier::EarlierMirrorStates;
 use super::mirror::set::MirrorSet;
 use super::remark::StateRemark;
 use super::state::{ChosenChain, JournalSearch, LabelFacts, WantedState};
@@ -62,6 +63,8 @@ pub struct DiskVolume {
     pub(crate) gaps: Option<PassedGaps>,
     /// `None` for a state of a mirror.
     pub(crate) earlier_states: Option<Box<EarlierStates>>,
+    /// Set if an extraction may take files from an earlier state of the mirror.
+    pub(crate) earlier_in_mirror: Option<Box<EarlierMirrorStates>>,
 }
 
 impl std::fmt::Debug for DiskVolume {
@@ -452,6 +455,7 @@ impl ReplayedState {
             contents,
             gaps: self.gaps,
             earlier_states: None,
+            earlier_in_mirror: None,
         })
     }
 }

@@ -9,6 +9,7 @@ use super::work_dir::{ExtractDir, Parts};
 use super::{ExtractProgress, Extraction};
 use crate::disks::DiskError;
 use crate::disks::complete::EarlierStates;
+use crate::disks::mirror::earlier::EarlierMirrorStates;
 use crate::disks::versions::{ContentChange, EarlierFiles};
 use crate::salvage::meta_file::time_ms;
 use qsfs_fs::namespace::{Attributes, Ino};
@@ -17,6 +18,12 @@ use tokio::runtime::Handle;
 
 /// A file of the newest state, and the number of its bytes that cannot be read.
 pub(super) type IncompleteFile = (PlannedFile, u64);
+
+/// Where earlier states are.
+pub(super) enum EarlierSource {
+    Disks(Box<EarlierStates>),
+    Mirror(Box<EarlierMirrorStates>),
+}
 
 impl PlannedFile {
     /// Returns what must be reported once this version of the file is in the target.
@@ -34,7 +41,7 @@ impl Extraction<'_> {
     /// Does nothing if the copy could read everything.
     pub(super) fn fill_in(
         &mut self,
-        states: EarlierStates,
+        source: EarlierSource,
         dir: &ExtractDir,
         runtime: &Handle,
     ) -> Result<(), DiskError> {
@@ -44,7 +51,17 @@ impl Extraction<'_> {
             return Ok(());
         }
         (self.progress)(ExtractProgress::SearchBegins);
-        match self.open_complete(states, runtime) {
+        let opened = match source {
+            EarlierSource::Disks(states) => self.open_complete(*states, runtime),
+            EarlierSource::Mirror(states) => {
+                runtime.block_on(states.open_complete()).map(|found| {
+                    let (state, files) = found?;
+                    self.reporter.report.complete_state = Some(Ok(state));
+                    Some(files)
+                })
+            }
+        };
+        match opened {
             Ok(earlier) => self.earlier = earlier,
             // An old journal that is invalid must not keep the extraction from ending.
             Err(error) => self.reporter.report.complete_state = Some(Err(error.to_string())),

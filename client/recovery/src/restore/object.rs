@@ -271,9 +271,17 @@ pub(super) struct GatheredObject {
     header: ObjectHeader,
     spool: Spool,
     lost_chunks: u32,
+    /// Whether a source has ever had all of it.
+    was_copied_whole: bool,
 }
 
 impl GatheredObject {
+    /// Whether the sources have got the object only after it was damaged. Their earlier states may then have its files
+    /// in other datafiles.
+    pub(super) const fn is_only_remains(&self) -> bool {
+        self.lost_chunks > 0 && !self.was_copied_whole
+    }
+
     /// Writes the object to a file. Lost chunks become zeros, which do not authenticate.
     pub(super) fn save(&self, path: &Path) -> std::io::Result<()> {
         let chunks =
@@ -408,6 +416,7 @@ async fn gather_once(
     });
     let disks = outside.disks.map(|index| index.clients());
     let has_copy = !(files.is_empty() && on_disks.is_empty());
+    let was_copied_whole = !on_disks.is_empty() || files.iter().any(|(_, file)| !file.is_partial());
     // The cluster alone comes last. Its pieces may be damaged in different chunks, which no agent can tell.
     let stripes = on_disks
         .into_iter()
@@ -461,6 +470,7 @@ async fn gather_once(
             header,
             spool,
             lost_chunks,
+            was_copied_whole,
         });
         // Without a record, any whole version will do.
         if lost_chunks == 0 && record.is_none() {
