@@ -18,9 +18,10 @@ use qsfs_proto::api::{
 use qsfs_tail::protocol;
 use qsfs_tail::replica::{ReplicaLimits, ReplicaStore};
 use qsfs_zdb::client::ClientError;
+use qsfs_zstor::codec::{ShardHashes, Stripe, StripeEncoder};
 use qsfs_zstor::id::{AgentId, BackendId, DatafileId, Epoch, Stream, VolumeId, VolumeName};
 use qsfs_zstor::key::VolumeKey;
-use qsfs_zstor::piece::PieceKey;
+use qsfs_zstor::piece::{PIECE_HEADER_BYTES, PieceKey};
 use qsfs_zstor::placement::{Candidate, choose};
 use qsfs_zstor::policy::{Geometry, Policy};
 use qsfs_zstor::record::EncodingRecord;
@@ -241,6 +242,19 @@ impl FakeCluster {
 
     /// Recovers the cluster from backends that have lost the oldest data datafile.
     pub fn recover_without_first_datafile(&self) {
+        self.restore(&self.lose_first_datafile());
+    }
+
+    /// Creates the volume again in this cluster, from a mirror that has lost the oldest data datafile.
+    pub fn recreate_without_first_datafile(&self) {
+        self.roll_back(&self.lose_first_datafile());
+        let mut rows = self.metad();
+        rows.tombstones.clear();
+        rows.volume.created_ms = rows.volume.epoch.0 * 1_000;
+    }
+
+    /// Deletes the pieces of the oldest data datafile, and returns a backup without its record.
+    fn lose_first_datafile(&self) -> Backup {
         let mut backup = self.back_up();
         let mut records = backup.0.records.values();
         let lost = records
@@ -252,7 +266,7 @@ impl FakeCluster {
             .lock()
             .pieces
             .retain(|(_, key), _| PieceKey::from_bytes(key).unwrap().datafile != lost);
-        self.restore(&backup);
+        backup
     }
 
     /// Makes the state of a backup the present, as a rollback with a takeover does.
@@ -308,7 +322,7 @@ impl FakeCluster {
             let free = rows.backends.iter().find(|backend| !taken(backend.id));
             let from = record.shards[shard].backend;
             let to = free.unwrap().id;
-            let stripe = qsfs_zstor::codec::Stripe::of(record).unwrap();
+            let stripe = Stripe::of(record).unwrap();
             for key in stripe.shard_keys(u32::try_from(shard).unwrap()) {
                 let key = key.to_bytes().to_vec();
                 let piece = world.pieces.remove(&(from, key.clone())).unwrap();
@@ -331,6 +345,42 @@ impl FakeCluster {
         }
     }
 
+    /// Flips a bit in the object of a datafile, and gives all shards fitting parity and hashes.
+    pub fn seal_damage(&self, datafile: DatafileId) {
+        let EditedRows {
+            world,
+            rows,
+            is_changed,
+        } = &mut self.metad();
+        *is_changed = true;
+        let record = rows.records.get_mut(&datafile).unwrap();
+        let stripe = Stripe::of(record).unwrap();
+        let place = |key: PieceKey| {
+            (
+                record.shards[key.shard as usize].backend,
+                key.to_bytes().to_vec(),
+            )
+        };
+        let mut object = Vec::new();
+        for slice in stripe.layout().locate(0..record.object_bytes) {
+            let key = stripe.piece_key(u32::try_from(slice.shard).unwrap(), slice.piece);
+            object.extend(&world.pieces[&place(key)][PIECE_HEADER_BYTES..][slice.range]);
+        }
+        *object.last_mut().unwrap() ^= 1;
+        let read = |offset: u64, buffer: &mut [u8]| {
+            buffer.copy_from_slice(&object[usize::try_from(offset)?..][..buffer.len()]);
+            Ok::<_, std::num::TryFromIntError>(())
+        };
+        let (encoder, mut hashes) = (StripeEncoder::new(stripe), ShardHashes::new(&stripe));
+        for piece in (0..encoder.rows()).flat_map(|row| encoder.encode_row(row, read).unwrap()) {
+            hashes.add(&piece.header);
+            world.pieces.insert(place(piece.header.key()), piece.value);
+        }
+        for (shard, hash) in record.shards.iter_mut().zip(hashes.all().unwrap()) {
+            shard.hash = hash;
+        }
+    }
+
     /// Stored pieces that belong to no committed record.
     pub fn orphans(&self) -> usize {
         let EditedRows { world, rows, .. } = &self.metad();
@@ -348,7 +398,7 @@ impl FakeCluster {
     pub fn check_stored(&self) {
         let EditedRows { world, rows, .. } = &self.metad();
         for record in rows.records.values() {
-            let stripe = qsfs_zstor::codec::Stripe::of(record).unwrap();
+            let stripe = Stripe::of(record).unwrap();
             for (index, shard) in record.shards.iter().enumerate() {
                 for key in stripe.shard_keys(u32::try_from(index).unwrap()) {
                     let value = world.pieces.get(&(shard.backend, key.to_bytes().to_vec()));

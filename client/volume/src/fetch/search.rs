@@ -19,6 +19,17 @@ async fn has_shard(backends: &Backends, id: BackendId, stripe: &Stripe, shard: u
     matches!(client.get(&key.to_bytes()).await, Ok(Some(_)))
 }
 
+/// Whether the backends that a record names have `k` of its shards.
+pub(crate) async fn has_enough_shards(backends: &Backends, record: &EncodingRecord) -> bool {
+    let Ok(stripe) = Stripe::of(record) else {
+        return false;
+    };
+    let shards = record.shards.iter().enumerate();
+    let looks = shards.map(|(shard, place)| has_shard(backends, place.backend, &stripe, shard));
+    let found = futures::future::join_all(looks).await;
+    found.into_iter().filter(|is_found| *is_found).count() >= record.geometry.data()
+}
+
 /// Searches the other backends for a shard.
 pub(crate) async fn find_shard(
     backends: &Backends,

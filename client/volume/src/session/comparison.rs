@@ -18,7 +18,7 @@ use super::mount::Mount;
 use super::rollback::RollbackWatch;
 use crate::cluster::all_records;
 use crate::error::MountError;
-use crate::fetch::search::find_shard;
+use crate::fetch::search::{find_shard, has_enough_shards};
 use crate::lease::{self, Refused};
 use crate::push::transfer::TransferContext;
 use crate::push::{COMMIT_DEADLINE, KnownRecords, Pusher};
@@ -198,8 +198,13 @@ pub(super) async fn give_saved(
     let mut reports = Vec::new();
     for record in saved.into_values() {
         let (record, absent) = relocate(context, record).await;
-        reports.extend(absent);
-        found.push(record);
+        // After a restore, the verification looks for the shards. Otherwise nobody would notice that they are gone.
+        if context.cluster.began_anew() > record.epoch.0
+            || has_enough_shards(&context.backends, &record).await
+        {
+            reports.extend(absent);
+            found.push(record);
+        }
     }
     let given = give(context, epoch, &found).await?;
     for record in &given {

@@ -103,7 +103,7 @@ impl Inventory {
             }
             draft = self.add(&page, draft, &mut below_policy);
         }
-        if context.cluster.began_anew() > 0 {
+        if context.cluster.began_anew() > 0 || !unlisted.is_empty() {
             let is_lost = |id| {
                 unlisted.contains_key(&id)
                     || (cached.contains(&id) && !matches!(namespace.live_bytes(id), Ok(0)))

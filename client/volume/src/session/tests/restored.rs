@@ -345,3 +345,31 @@ async fn a_former_writer_pushes_its_last_copy_after_another_writer() {
         .await;
     }
 }
+
+/// The former writer committed its saved record although the shards were deleted, and the discard removed the last copy.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_former_writer_hides_no_loss_of_a_volume_that_was_recovered_from_a_mirror() {
+    for is_cached in [true, false] {
+        let cluster = FakeCluster::new("2+1", 0, 1);
+        let temp = tempfile::tempdir().unwrap();
+        let dir = temp.path().join("a");
+        let session = begin(&cluster, &dir).await;
+        write(&session, "old", &contents(1, 4_000_000));
+        sync(&session).await.unwrap();
+        if !is_cached {
+            session.evict_all();
+        }
+        kill(session).await;
+        cluster.recreate_without_first_datafile();
+
+        let back = begin(&cluster, &dir).await;
+        crate::stranded::discard(back.local().dir()).unwrap();
+        let synced = back.sync(soon(), false, &|_| {}).await;
+        assert_eq!(synced.is_ok(), is_cached, "{synced:?}");
+        cluster.check_stored();
+        kill(back).await;
+        if is_cached {
+            check_elsewhere(&cluster, &temp.path().join("b"), &[("old", 1)]).await;
+        }
+    }
+}
