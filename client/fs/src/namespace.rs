@@ -41,7 +41,7 @@ mod time;
 pub(crate) use apply::FLAGS_KEPT;
 pub use apply::{ApplyError, FILE_BYTES_MAX, XATTR_LIST_BYTES_MAX};
 pub use changes::{CHANGES_MAX, Change};
-pub use checkpoint::{BATCH_BYTES_MAX, DumpCheck, Loader, RowDump};
+pub use checkpoint::{BATCH_BYTES_MAX, DumpCheck, LoadCheck, Loader, RowDump};
 pub use edits::Edits;
 pub use extents::{EXTENT_BYTES_MAX, FileExtent};
 pub use losses::Losses;

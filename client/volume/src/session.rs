@@ -42,6 +42,7 @@ mod snapshot_requests;
 mod snapshot_schedule;
 mod snapshots;
 mod space_report;
+mod stored_names;
 mod stranded;
 mod suspension;
 pub(crate) mod sync;

@@ -59,10 +59,41 @@ impl RowDump {
     pub fn check(&self) -> DumpCheck {
         DumpCheck {
             missing: self.sum,
-            last_key: Vec::new(),
-            loads: true,
+            load: LoadCheck::default(),
             damage: self.damage.clone(),
         }
+    }
+}
+
+/// Proves that batches can be loaded, without storing their rows.
+#[doc(hidden)]
+#[derive(Debug, Default)]
+pub struct LoadCheck {
+    last_key: Vec<u8>,
+    has_failed: bool,
+}
+
+impl LoadCheck {
+    /// Adds the next batch.
+    pub fn rows(&mut self, batch: &[u8]) {
+        self.visit(batch, |_, _| {});
+    }
+
+    fn visit(&mut self, batch: &[u8], mut visit: impl FnMut(&[u8], &[u8])) {
+        let visited = visit_rows(batch, |key, value| {
+            if *key <= *self.last_key {
+                return Err(OUT_OF_ORDER);
+            }
+            key.clone_into(&mut self.last_key);
+            visit(key, value);
+            Ok(())
+        });
+        self.has_failed |= visited.is_err();
+    }
+
+    /// Whether all batches so far are well-formed and in order.
+    pub const fn has_passed(&self) -> bool {
+        !self.has_failed
     }
 }
 
@@ -71,28 +102,20 @@ impl RowDump {
 #[derive(Debug)]
 pub struct DumpCheck {
     missing: RowSum,
-    last_key: Vec<u8>,
-    loads: bool,
+    load: LoadCheck,
     damage: DamageMark,
 }
 
 impl DumpCheck {
     /// Adds the next batch.
     pub fn rows(&mut self, batch: &[u8]) {
-        let visited = visit_rows(batch, |key, value| {
-            if *key <= *self.last_key {
-                return Err(OUT_OF_ORDER);
-            }
-            key.clone_into(&mut self.last_key);
-            self.missing -= sum_of(key)(Some(value));
-            Ok(())
-        });
-        self.loads &= visited.is_ok();
+        self.load
+            .visit(batch, |key, value| self.missing -= sum_of(key)(Some(value)));
     }
 
     /// Gives the verdict. After a failure, the namespace [has a memory error](Namespace::has_memory_error).
     pub fn finish(self) -> Result<(), NamespaceError> {
-        if self.loads && self.missing.0 == 0 {
+        if self.load.has_passed() && self.missing.0 == 0 {
             return Ok(());
         }
         self.damage.set_memory_error(true);

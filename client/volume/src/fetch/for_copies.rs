@@ -1,4 +1,4 @@
-//! Reads for compaction, whose copies replace the stored bytes.
+//! Reads that prove a copy to have the stored bytes, above all for compaction, whose copies replace them.
 //!
 //! Decrypted chunks may stay in memory for days, where nothing else protects them. So a group that is fetched in the
 //! background gets page checksums, which a second decryption confirms. Bytes for a copy must match these checksums.
@@ -14,6 +14,7 @@ use qsfs_disk::memory_errors;
 use qsfs_fs::store_api::StoreError;
 use qsfs_link::Class;
 use qsfs_zstor::id::DatafileId;
+use qsfs_zstor::record::EncodingRecord;
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -84,6 +85,23 @@ impl Fetcher {
         };
         let compared = self.while_bytes_arrive(compare).await;
         compared.map_err(|error| error.of_datafile(id))
+    }
+
+    /// Decrypts all of a datafile from its shards, past the caches, and returns the checksum of its bytes.
+    pub(crate) async fn checksum_of_stored(
+        self: &Arc<Self>,
+        record: EncodingRecord,
+    ) -> Result<u32, FetchError> {
+        let object = self
+            .while_bytes_arrive(self.load_object(Class::Background, record))
+            .await?;
+        let mut sum = crc32fast::Hasher::new();
+        for group in object.groups_covering(0..object.record().plain_bytes) {
+            let chunks = object.group(group);
+            let fetching = self.fetch_chunks(Class::Background, Arc::clone(&object), &chunks);
+            sum.update(&self.while_bytes_arrive(fetching).await?);
+        }
+        Ok(sum.finalize())
     }
 
     /// Flips a bit in the first group of a datafile in memory, as a faulty module would.

@@ -13,7 +13,6 @@ use qsfs_zstor::id::{DatafileId, Stream};
 use qsfs_zstor::record::EncodingRecord;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 /// The pause for each page of lost records in the last round, which limits the traffic after a large loss.
@@ -133,23 +132,11 @@ impl Healing {
                 StoreAgainError::OtherBytes | StoreAgainError::UnknownHashes
             )
         {
-            self.replace_by_checkpoint(datafile);
+            self.mount.replace_by_checkpoint(datafile);
         }
         tracing::warn!(
             %datafile, %error,
             "cannot store a lost datafile again from its local copy; keep the state directory, and see `qsfs status`"
         );
-    }
-
-    /// Has a checkpoint taken, after which the present does not need this journal, unless there is one already.
-    fn replace_by_checkpoint(&self, journal: DatafileId) {
-        let files = self.mount.store.catalog().all();
-        if !files
-            .iter()
-            .any(|file| file.checkpoint && file.name.id > journal)
-        {
-            self.mount.checkpoint_wanted.store(true, Ordering::Release);
-            tokio::task::block_in_place(|| self.mount.seal_journal());
-        }
     }
 }

@@ -162,6 +162,18 @@ impl Mount {
         }
     }
 
+    /// Has a checkpoint taken, after which the present does not need this journal, unless there is one already.
+    pub(super) fn replace_by_checkpoint(&self, journal: DatafileId) {
+        let files = self.store.catalog().all();
+        if !files
+            .iter()
+            .any(|file| file.checkpoint && file.name.id > journal)
+        {
+            self.checkpoint_wanted.store(true, Ordering::Release);
+            tokio::task::block_in_place(|| self.seal_journal());
+        }
+    }
+
     /// Returns whether the namespace is repaired.
     fn repair_namespace(&self) -> bool {
         let Some(pusher) = self.pusher() else {

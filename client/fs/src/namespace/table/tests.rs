@@ -81,6 +81,7 @@ fn damage_that_a_read_has_met_keeps_the_table_from_opening_again() {
         let key = |number: u32| [&b"x"[..], &number.to_be_bytes()].concat();
         let rows = (0..20_000).map(|number| (key(number).into(), key(number).into()));
         table.base().unwrap().ingest(rows).unwrap();
+        table.accept_rows().unwrap();
         drop(table);
         let files = std::fs::read_dir(dir.path().join("keyspaces/1/tables")).unwrap();
         for path in files.map(|file| file.unwrap().path()) {

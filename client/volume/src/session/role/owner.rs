@@ -12,7 +12,7 @@ use crate::session::mount::Mount;
 use crate::session::renewal::{KeptLease, LeaseRenewal};
 use crate::session::task::SessionTask;
 use crate::session::view::VolumeView;
-use crate::session::{Session, healing, keys, reencoded, verification};
+use crate::session::{Session, healing, keys, reencoded, stored_names, verification};
 use crate::tail::replicator::Replicator;
 use parking_lot::Mutex;
 use qsfs_fs::filesystem::{Caller, FsError};
@@ -345,7 +345,12 @@ impl Session {
             log,
             self.filesystem.is_shared(),
         );
-        let records = futures::future::join3(
+        let records = futures::future::join4(
+            stored_names::run(
+                context.clone(),
+                Arc::clone(mount),
+                Arc::clone(&self.fetcher),
+            ),
             healing::run(context.clone(), Arc::clone(mount)),
             verification::run(context.clone(), Arc::clone(mount)),
             reencoded::run(context.clone(), Arc::clone(mount)),

@@ -61,7 +61,6 @@ async fn compaction_copies_no_byte_that_has_changed_in_the_cache() {
     write(&session, "old", &data);
     sync(&session).await.unwrap();
     session.evict_all();
-    assert!(read(&session, "old").await.unwrap() == data);
     let is_data = |record: &&EncodingRecord| record.stream == Stream::Data;
     let datafile = cluster
         .metad()
@@ -70,6 +69,10 @@ async fn compaction_copies_no_byte_that_has_changed_in_the_cache() {
         .find(is_data)
         .unwrap()
         .datafile;
+    let reading = session
+        .fetcher
+        .read_as(qsfs_link::Class::ReadAhead, datafile, 0, 1);
+    reading.await.unwrap();
     session.fetcher.damage_cached_group(datafile);
     session.mount.compaction.require([datafile].into());
     until("the datafile is compacted", async || {
@@ -83,4 +86,30 @@ async fn compaction_copies_no_byte_that_has_changed_in_the_cache() {
     .await;
     session.evict_all();
     assert!(read(&session, "old").await.unwrap() == data);
+}
+
+/// The writer went on from its own names, and nobody noticed that the disks could give no file.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_stored_checkpoint_is_replaced_only_if_it_does_not_open() {
+    let cluster = FakeCluster::new("2+1", 0, 1);
+    let temp = tempfile::tempdir().unwrap();
+    let session = begin(&cluster, &temp.path().join("first")).await;
+    write(&session, "old", &contents(0, 9_000));
+    checkpoint(&session).await;
+    write(&session, "new", &contents(1, 9_000));
+    sync(&session).await.unwrap();
+    let former = cluster.volume_now().head.recover_from;
+    for is_damaged in [false, true] {
+        if is_damaged {
+            cluster.seal_damage(former);
+            session.evict_all();
+        }
+        let checking = stored_names::check(&session.context, &session.mount, &session.fetcher);
+        checking.await.unwrap();
+        sync(&session).await.unwrap();
+        assert_eq!(cluster.volume_now().head.recover_from > former, is_damaged);
+    }
+    session.end(soon(), &|_| {}).await.unwrap();
+    let elsewhere = begin(&cluster, &temp.path().join("second")).await;
+    assert!(read(&elsewhere, "old").await.unwrap() == contents(0, 9_000));
 }
