@@ -58,7 +58,7 @@ struct PushTasks {
     push: SessionTask<()>,
     replicator: SessionTask<Replicator>,
     /// Keeps the records of metad and the saved records in agreement.
-    records: SessionTask<Option<((), (), ())>>,
+    records: SessionTask<Option<((), (), (), ())>>,
 }
 
 impl RoleOwner {
