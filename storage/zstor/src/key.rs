@@ -10,7 +10,7 @@ mod secret;
 
 use crate::id::{DatafileId, Epoch, KeyId, Salt, Stream, VolumeId};
 use crate::piece::array;
-use secret::VotedSecret;
+use secret::CheckedSecret;
 use zeroize::Zeroizing;
 
 /// Context of the AES-256-GCM key of one encoding attempt. It must never be used for anything else.
@@ -32,9 +32,9 @@ pub const VOLUME_KEY_BYTES: usize = 32;
 /// After a rotation it also holds the former secrets, which open what was stored before.
 #[derive(Clone)]
 pub struct VolumeKey {
-    current: VotedSecret,
+    current: CheckedSecret,
     /// The secrets from before rotations, the oldest first.
-    former: Vec<VotedSecret>,
+    former: Vec<CheckedSecret>,
     retired: RetiredKeys,
 }
 
@@ -60,7 +60,7 @@ impl VolumeKey {
     /// Wraps a key that was read from a recovery kit. The caller zeroizes its own copy.
     pub fn from_bytes(bytes: [u8; VOLUME_KEY_BYTES]) -> Self {
         Self {
-            current: VotedSecret::new(&Zeroizing::new(bytes)),
+            current: CheckedSecret::new(&Zeroizing::new(bytes)),
             former: Vec::new(),
             retired: RetiredKeys::default(),
         }
@@ -71,11 +71,15 @@ impl VolumeKey {
         self.current.get()
     }
 
-    /// Repairs secrets in which a bit has flipped, and returns whether there were any. Until then, they are outvoted.
+    /// Repairs secrets in which a bit has flipped, and returns whether there were any. Until then, intact copies are used.
     #[doc(hidden)]
     pub fn repair(&mut self) -> bool {
         let secrets = self.former.iter_mut().chain([&mut self.current]);
-        secrets.map(VotedSecret::repair).filter(|was| *was).count() > 0
+        secrets
+            .map(CheckedSecret::repair)
+            .filter(|was| *was)
+            .count()
+            > 0
     }
 
     /// The key after a rotation to the secret of `next`.
