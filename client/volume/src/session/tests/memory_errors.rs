@@ -99,16 +99,19 @@ async fn a_stored_checkpoint_is_replaced_only_if_it_does_not_open() {
     write(&session, "new", &contents(1, 9_000));
     sync(&session).await.unwrap();
     let former = cluster.volume_now().head.recover_from;
-    for is_damaged in [false, true] {
-        if is_damaged {
-            cluster.seal_damage(former);
-            session.evict_all();
-        }
-        let checking = stored_names::check(&session.context, &session.mount, &session.fetcher);
-        checking.await.unwrap();
-        sync(&session).await.unwrap();
-        assert_eq!(cluster.volume_now().head.recover_from > former, is_damaged);
-    }
+    let check = || stored_names::check(&session.context, &session.mount, &session.fetcher);
+    check().await.unwrap();
+    assert!(!session.mount.checkpoint_wanted.load(Ordering::Acquire));
+    sync(&session).await.unwrap();
+    assert_eq!(cluster.volume_now().head.recover_from, former);
+
+    cluster.seal_damage(former);
+    session.evict_all();
+    check().await.unwrap();
+    until("a new checkpoint is committed", async || {
+        cluster.volume_now().head.recover_from > former
+    })
+    .await;
     session.end(soon(), &|_| {}).await.unwrap();
     let elsewhere = begin(&cluster, &temp.path().join("second")).await;
     assert!(read(&elsewhere, "old").await.unwrap() == contents(0, 9_000));
