@@ -4,7 +4,7 @@ use super::extents::FileExtent;
 use super::history;
 use super::operation::{FileRange, FormerExtent};
 use super::rows::{self, number_in};
-use super::table::{FrozenRows, ReadRows, TableError};
+use super::table::{FrozenRows, ReadRows, RowSum, TableError, sum_of};
 use super::{Ino, Namespace, NamespaceError};
 use fjall::Slice;
 use qsfs_zstor::id::DatafileId;
@@ -90,13 +90,14 @@ impl Namespace {
 
     /// Passes every extent of every file and snapshot to `visit`. Then returns the live bytes that the namespace has
     /// counted for each datafile, or `None` if `visit` returned `Break`. The extents and the counters are from the same
-    /// moment, and operations continue in the meantime.
+    /// moment, and operations continue in the meantime. Fails at the end if an extent has changed in memory.
     pub fn references(
         &self,
         visit: &mut dyn FnMut(Owner, &FileExtent) -> ControlFlow<()>,
     ) -> Result<Option<LiveBytes>, NamespaceError> {
         let rows = self.frozen_rows()?;
         let mut flow = ControlFlow::Continue(());
+        let mut sum = RowSum::default();
         rows.scan(b"e", b"f", &mut |key, value| {
             let extent = FileExtent::decode(key, value)?;
             let owner = FileRange {
@@ -105,6 +106,7 @@ impl Namespace {
                 bytes: extent.bytes,
             };
             flow = visit(Owner::File(owner), &extent);
+            sum += sum_of(key)(Some(value));
             Ok(flow)
         })?;
         if flow.is_continue() {
@@ -112,12 +114,14 @@ impl Namespace {
                 if let Some((owner, extent)) = former_extent(key, value)? {
                     flow = visit(owner, &extent);
                 }
+                sum += sum_of(key)(Some(value));
                 Ok(flow)
             })?;
         }
         if flow.is_break() {
             return Ok(None);
         }
+        rows.check_extents(sum)?;
         Ok(Some(live_datafiles(|| &rows)?))
     }
 }

@@ -339,6 +339,7 @@ impl NamespaceTable {
         let base = self.base()?;
         Ok(FrozenRows {
             view: base.db.snapshot(),
+            sum: base.row_sum(),
             rows: base.rows,
             extent_hints: ExtentHints::default(),
             damage: self.shared.damage.clone(),
@@ -510,9 +511,23 @@ impl TableLayers {
 /// A consistent view of the rows that does not change with later commits.
 pub(super) struct FrozenRows {
     view: fjall::Snapshot,
+    sum: RowSum,
     rows: Keyspace,
     extent_hints: ExtentHints,
     damage: DamageMark,
+}
+
+impl FrozenRows {
+    /// Fails unless this is the sum of all extents. The table then has a memory error.
+    pub(super) fn check_extents(&self, found: RowSum) -> Result<(), TableError> {
+        if found == row_sum::of_extents(self.sum) {
+            return Ok(());
+        }
+        self.damage.set_memory_error(true);
+        Err(TableError::Failed(
+            "extents have changed in memory".to_owned(),
+        ))
+    }
 }
 
 impl ReadRows for FrozenRows {

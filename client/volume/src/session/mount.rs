@@ -105,6 +105,10 @@ impl Mount {
             Ok(()) | Err(CompactionError::Cancelled) => {}
             Err(error) => tracing::warn!(%error, "compaction ended early; it is tried again soon"),
         }
+        // The scan has found a changed row. The repair follows a seal.
+        if self.namespace().has_memory_error() {
+            self.seal_journal();
+        }
     }
 
     fn free_space(&self, cancelled: &CancellationToken) -> Result<(), CompactionError> {
@@ -180,6 +184,10 @@ impl Mount {
             return false;
         };
         qsfs_disk::memory_errors::note(&CHANGED_ROWS);
+        // Without the checkpoint, the journals would seem to have a gap.
+        if self.deferred.missing_bytes().is_some() {
+            return false;
+        }
         let recover_from = pusher.status().head.recover_from;
         let repaired = repair_namespace(&self.store, self.namespace(), recover_from);
         match &repaired {

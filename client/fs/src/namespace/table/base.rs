@@ -72,7 +72,7 @@ impl Base {
         let meta = self.get(META_KEY)?.unwrap_or_default();
         let row = self.get(SUM_KEY)?.unwrap_or_default();
         let stored = row.split_first_chunk().filter(|(_, own)| **own == *meta);
-        Ok(stored.map(|(sum, _)| Wrapping(u64::from_le_bytes(*sum))))
+        Ok(stored.map(|(sum, _)| Wrapping(u128::from_le_bytes(*sum))))
     }
 
     /// Reads all rows, and takes their sum as the right one.

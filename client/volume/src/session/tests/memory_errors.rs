@@ -116,3 +116,21 @@ async fn a_stored_checkpoint_is_replaced_only_if_it_does_not_open() {
     let elsewhere = begin(&cluster, &temp.path().join("second")).await;
     assert!(read(&elsewhere, "old").await.unwrap() == contents(0, 9_000));
 }
+
+/// Compaction copied the bytes that a changed row named, and released the right ones.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_changed_extent_is_repaired_before_compaction_uses_it() {
+    let cluster = FakeCluster::new("2+1", 0, 1);
+    let temp = tempfile::tempdir().unwrap();
+    let session = begin(&cluster, temp.path()).await;
+    session.tasks.cancel();
+    session.stop_event_loop().await.unwrap();
+    write(&session, "old", &contents(1, 9_000));
+    let namespace = session.filesystem.namespace();
+    namespace.damage_an_extent();
+    let scan = || namespace.references(&mut |_, _| std::ops::ControlFlow::Continue(()));
+    assert!(scan().is_err() && namespace.has_memory_error());
+    checkpoint(&session).await;
+    assert!(scan().is_ok() && !namespace.has_memory_error());
+    assert!(read(&session, "old").await.unwrap() == contents(1, 9_000));
+}

@@ -346,7 +346,7 @@ async fn a_former_writer_pushes_its_last_copy_after_another_writer() {
     }
 }
 
-/// The former writer committed its saved record although the shards were deleted, and the discard removed the last copy.
+/// The former writer committed its saved record although the shards were gone, and the discard removed the last copy.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_former_writer_hides_no_loss_of_a_volume_that_was_recovered_from_a_mirror() {
     for is_cached in [true, false] {
