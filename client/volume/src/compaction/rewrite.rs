@@ -54,6 +54,44 @@ impl SourceBytes {
     }
 }
 
+/// A copy that is written, and waits for its push, which can take hours.
+struct DoneCopy {
+    copy: PlannedCopy,
+    extent: DataExtent,
+    /// The sum of the numbers that say from where and to where the bytes were copied.
+    sum: u64,
+}
+
+fn sum_of_place(datafile: DatafileId, offset: u64, bytes: u64) -> u64 {
+    datafile.0.wrapping_add(offset).wrapping_add(bytes)
+}
+
+fn sum_of_source(copy: &PlannedCopy) -> u64 {
+    sum_of_place(copy.datafile, copy.offset, copy.bytes)
+}
+
+fn sum_of_target(extent: &DataExtent) -> u64 {
+    sum_of_place(extent.datafile, extent.offset, extent.bytes.into())
+        .wrapping_add(extent.crc.into())
+}
+
+impl DoneCopy {
+    /// `source_sum` must be from before the bytes were read.
+    fn new(copy: PlannedCopy, source_sum: u64, extent: DataExtent) -> Self {
+        let sum = source_sum.wrapping_add(sum_of_target(&extent));
+        Self { copy, extent, sum }
+    }
+
+    /// Fails if a place has changed in memory, so that files would get other bytes.
+    fn check(&self) -> Result<(), StoreError> {
+        if sum_of_source(&self.copy).wrapping_add(sum_of_target(&self.extent)) == self.sum {
+            return Ok(());
+        }
+        memory_errors::note(&CHANGED_COPY);
+        Err(changed_copy(self.copy.datafile))
+    }
+}
+
 /// What compaction needs while it copies live extents: the cancellation token, the reserved disk space, and the values
 /// that decide when it pauses.
 struct Rewrite<'a> {
@@ -243,7 +281,7 @@ impl Compaction {
         batch: Vec<PlannedCopy>,
         target: &mut CopyWriter,
         rewrite: &mut Rewrite<'_>,
-    ) -> Result<Vec<(PlannedCopy, DataExtent)>, CompactionError> {
+    ) -> Result<Vec<DoneCopy>, CompactionError> {
         let place = |copy: &PlannedCopy| copy.owners.first().copied();
         let is_in_order = batch.is_sorted_by_key(place);
         let mut sources = Vec::new();
@@ -251,24 +289,25 @@ impl Compaction {
             if rewrite.cancelled.is_cancelled() {
                 return Err(CompactionError::Cancelled);
             }
+            let sum = sum_of_source(&copy);
             if let Some(salvaged) = rewrite.salvaged {
                 let data = salvaged.read(&(copy.offset..copy.offset + copy.bytes));
-                sources.extend(data.map(|data| (copy, Some(SourceBytes::new(data)))));
+                sources.extend(data.map(|data| (copy, sum, Some(SourceBytes::new(data)))));
             } else if is_in_order {
-                sources.push((copy, None));
+                sources.push((copy, sum, None));
             } else if let Some(mut source) = self.read(copy.datafile, copy.offset, copy.bytes) {
                 // Fetched bytes are a slice that keeps its whole chunk in memory, so they are copied.
                 source.data = Bytes::copy_from_slice(&source.data);
-                sources.push((copy, Some(source)));
+                sources.push((copy, sum, Some(source)));
             } else {
                 break;
             }
         }
-        sources.sort_by_key(|(copy, _)| place(copy));
+        sources.sort_by_key(|(copy, ..)| place(copy));
         let mut done = Vec::new();
-        for (copy, loaded) in sources {
+        for (copy, sum, loaded) in sources {
             match self.copy(&copy, loaded, target, rewrite)? {
-                Some(extent) => done.push((copy, extent)),
+                Some(extent) => done.push(DoneCopy::new(copy, sum, extent)),
                 None => break,
             }
         }
@@ -383,11 +422,11 @@ impl Compaction {
     /// Writes the new locations of the copied data to the journal, in records of limited size.
     fn relocate(
         &self,
-        done: &[(PlannedCopy, DataExtent)],
+        done: &[DoneCopy],
         rewrite: &mut Rewrite<'_>,
     ) -> Result<(), CompactionError> {
         let mut relocation = Relocation::default();
-        for (copy, extent) in done {
+        for done @ DoneCopy { copy, extent, .. } in done {
             for owners in copy.owners.chunks(OWNERS_PER_RECORD) {
                 if relocation.owners() + owners.len() > OWNERS_PER_RECORD {
                     let full = std::mem::take(&mut relocation);
@@ -397,6 +436,7 @@ impl Compaction {
                     }
                 }
                 relocation.add((copy.datafile, copy.offset), *extent, owners);
+                done.check()?;
             }
         }
         Ok(self.filesystem.relocate(relocation, Time::now())?)
@@ -409,5 +449,39 @@ struct Journaled<'a>(&'a Mutex<Option<DatafileId>>);
 impl Drop for Journaled<'_> {
     fn drop(&mut self) {
         *self.0.lock() = None;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A bit flipped in the place of a copy while it was pushed, and the file had other bytes for good.
+    #[test]
+    fn a_copy_whose_place_has_changed_is_not_used() {
+        let flips: [fn(&mut DoneCopy); 4] = [
+            |done| done.copy.offset ^= 4,
+            |done| done.copy.datafile.0 ^= 1,
+            |done| done.extent.offset ^= 1 << 20,
+            |done| done.extent.datafile.0 ^= 2,
+        ];
+        for flip in flips {
+            let copy = PlannedCopy {
+                datafile: DatafileId(1),
+                offset: 100,
+                bytes: 10,
+                owners: Vec::new(),
+            };
+            let extent = DataExtent {
+                datafile: DatafileId(5),
+                offset: 0,
+                bytes: 10,
+                crc: 7,
+            };
+            let mut done = DoneCopy::new(copy.clone(), sum_of_source(&copy), extent);
+            assert!(done.check().is_ok());
+            flip(&mut done);
+            assert!(done.check().is_err());
+        }
     }
 }

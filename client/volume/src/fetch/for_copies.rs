@@ -138,7 +138,7 @@ impl Fetcher {
             self.chunks.lock().put(key.clone(), plain.clone());
             Ok(matches(&plain))
         };
-        // The bytes came from the read cache, or from what is left of a damaged group. Nothing better exists.
+        // The bytes came from what is left of a damaged group, past the cache.
         let if_damaged = || std::future::ready(Some(true)).boxed();
         let range = object.cipher_range(&chunks);
         match self
@@ -146,7 +146,18 @@ impl Fetcher {
             .read(object, range, fetching, if_damaged)
             .await
         {
-            Err(FetchError::TooFewShards(..) | FetchError::Chunk(_)) => Ok(true),
+            // The read cache has checksums of its own.
+            Err(error @ (FetchError::TooFewShards(..) | FetchError::Chunk(_))) => {
+                let offset = object.plain_range(&chunks).start + bytes.start as u64;
+                let mut kept = vec![0; part.len()];
+                let cache = self.read_cache();
+                match cache
+                    .is_some_and(|cache| cache.read(object.record().datafile, offset, &mut kept))
+                {
+                    true => Ok(kept == part),
+                    false => Err(error),
+                }
+            }
             compared => compared,
         }
     }
