@@ -41,20 +41,19 @@ pub fn keep_in(dir: &Path) {
 
 /// Logs and notes an error that a check has caught. `what` is a clause in the past tense.
 pub fn note(what: &dyn Display) {
-    tracing::error!(
-        "{what}, and the damaged bytes are not used; the memory of this machine may be faulty, so test it"
-    );
+    tracing::error!("{what}; the memory of this machine may be faulty, so test it");
     let mut notes = NOTES.lock();
     let time_s = now_s();
     // A damaged table fails at every use, and must not cost a write each time.
     let newest = notes.newest.as_ref().filter(|_| notes.is_stored);
-    if newest.is_some_and(|(noted_s, _)| time_s.abs_diff(*noted_s) < 60) {
+    let what = what.to_string();
+    if newest.is_some_and(|(noted_s, noted)| time_s.abs_diff(*noted_s) < 60 && *noted == what) {
         return;
     }
     let line = format!("{time_s} {what}\n");
     let store = |path: &PathBuf| atomic_file::replace_on(&DiskMedia, path, line.as_bytes()).is_ok();
     notes.is_stored = notes.path.as_ref().is_some_and(store);
-    notes.newest = Some((time_s, what.to_string()));
+    notes.newest = Some((time_s, what));
 }
 
 /// Returns the last error, unless that was long ago or the owner has deleted the note.

@@ -71,7 +71,7 @@ impl VolumeKey {
         self.current.get()
     }
 
-    /// Repairs secrets in which a bit has flipped, and returns whether there were any. Until then, intact copies are used.
+    /// Repairs secrets in which a bit has flipped, and returns whether there were any.
     #[doc(hidden)]
     pub fn repair(&mut self) -> bool {
         let secrets = self.former.iter_mut().chain([&mut self.current]);

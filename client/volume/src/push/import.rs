@@ -115,7 +115,10 @@ impl VolumeImport {
                 |offset, buf: &mut [u8]| spool.read_at(offset, buf).map_err(TransferError::Spool);
             ObjectSum::of_authentic(&header, &key, read, |_, _| true).map(|sum| (spool, sum))
         };
-        let (spool, sum) = tokio::task::spawn_blocking(authenticate).await??;
+        let authenticated = tokio::task::spawn_blocking(authenticate).await?;
+        let (spool, sum) = authenticated.inspect_err(|error: &TransferError| {
+            error.note_memory_error();
+        })?;
         let upload = Upload::new(
             stripe,
             spool,

@@ -2,12 +2,15 @@
 //!
 //! Programs go on during the replay. Their changes wait only while the new rows replace the damaged ones.
 
-use super::replay::{load_checkpoint, metas, visit};
+use super::replay::{MetaDatafile, load_checkpoint, metas, visit};
 use crate::error::MountError;
 use crate::store::LocalStore;
 use crate::store::append::KIND_RECORD;
 use qsfs_fs::namespace::{Namespace, NamespaceError};
 use qsfs_zstor::id::DatafileId;
+
+const KEPT_ROWS: &str = "a name, an attribute or a part of a file changed and could not be repaired, so run \
+                         `qsfs fsck` and compare the volume with a mirror";
 
 /// Repairs the namespace. Blocking. No checkpoint may be taken meanwhile.
 pub(crate) fn repair_namespace(
@@ -23,11 +26,8 @@ pub(crate) fn repair_namespace(
         Err(MountError::Namespace(
             error @ (NamespaceError::Replay { .. } | NamespaceError::Gap { .. }),
         )) => {
-            tracing::error!(
-                %error,
-                "the journal cannot be replayed, so the namespace is kept as it is; a name, an attribute or a part of \
-                 one file may be wrong, so compare the volume with a mirror"
-            );
+            tracing::error!(%error, "the journal cannot be replayed, so the namespace is kept as it is");
+            qsfs_disk::memory_errors::note(&KEPT_ROWS);
             Ok(namespace.accept_rows()?)
         }
         rebuilt => rebuilt,
@@ -58,10 +58,20 @@ fn replay_from(
     // The open journals are listed first, so that one which is sealed meanwhile is not missed.
     let mut open = store.open_journals();
     open.sort_by_key(|reader| reader.header().id);
-    for file in metas(store, next) {
-        visit(store.media(), &file, |frame| match frame.kind {
+    let replay = |file: &MetaDatafile| {
+        visit(store.media(), file, |frame| match frame.kind {
             KIND_RECORD => namespace.replay(frame.payload).map(drop),
             _ => Ok(()),
+        })
+    };
+    for file in metas(store, next) {
+        // A push renames the file, and the journals before it may have taken minutes.
+        replay(&file).or_else(|error| {
+            let path = store.catalog().get(file.id).map(|now| store.path_of(&now));
+            match path.filter(|path| *path != file.path) {
+                Some(path) => replay(&MetaDatafile { id: file.id, path }),
+                None => Err(error),
+            }
         })?;
         next = file.id.next();
     }

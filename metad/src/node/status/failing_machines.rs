@@ -45,7 +45,7 @@ pub(super) fn find<'a>(reports: impl Iterator<Item = &'a ProcessReport>) -> Vec<
     });
     let errors = errors.into_iter().take(MACHINES_MAX).map(|(host, what)| {
         let text = format!(
-            "on {host}, {}; the damaged bytes were not used, but its memory may be faulty",
+            "on {host}, {}; its memory may be faulty",
             what.escape_debug()
         );
         warning(FindingKind::MemoryErrors, host, text)

@@ -1,9 +1,9 @@
 //! Checks the parity of a row without the tables and the matrix that have produced it.
 //!
-//! At each offset, shard `x` has the value at `x` of a polynomial whose degree is below `k`. So a sum over all shards is
-//! zero if shard `x` has the weight `g(x) / product of (x - y) over the other shards y`, for any polynomial `g` whose
-//! degree is below `m`. No weight is zero, so every error in one shard shows. All products are computed by shifts, and
-//! a damaged table or matrix therefore cannot make a wrong row pass.
+//! At each offset, shard `x` has the value at `x` of a polynomial whose degree is below `k`. So a sum over all shards
+//! is zero if shard `x` has the weight `g(x) / product of (x - y) over the other shards y`, for any polynomial `g`
+//! whose degree is below `m`. No weight is zero, so every error in one shard shows. All products are computed by
+//! shifts, and a damaged table or matrix therefore cannot make a wrong row pass.
 //!
 //! Source: F. J. MacWilliams and N. J. A. Sloane, "The Theory of Error-Correcting Codes", chapter 10, on the dual of a
 //! generalized Reed-Solomon code.

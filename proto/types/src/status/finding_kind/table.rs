@@ -571,7 +571,8 @@ findings! {
         name: "MEMORY_ERRORS",
         section: Storage,
         meaning: "Within the last week, data has changed in the memory of a machine. A check has caught that, and the \
-            damaged bytes were not stored. Faulty memory can still damage new files before QSFS gets them.",
+            step was repeated, unless the text says otherwise. Faulty memory can still damage new files before QSFS \
+            gets them.",
         advice: "Test the memory of the machine that the text names, for example with Memtest86+, and replace a module \
             that fails. To end the finding early, delete the file `last-memory-error` in the directory of that \
             mount, agent or metadata node.",
