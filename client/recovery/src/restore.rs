@@ -90,6 +90,12 @@ pub enum RestoreError {
          and try again. If the file is lost for good, delete it"
     )]
     UnreadableSource(String),
+    /// A second read of a mirror has failed for bytes that the first one has got.
+    #[error(
+        "reads of {0} in a mirror fail only at times, so nothing is given up. Check the disk of that mirror and its \
+         cable, and try again, or with a copy of that mirror"
+    )]
+    UnsteadySource(String),
     /// A mirror does not answer.
     #[error(transparent)]
     Mirror(#[from] MirrorError),
@@ -141,6 +147,7 @@ impl RestoreError {
             | Self::Store(StoreAgainError::NoBackend | StoreAgainError::UnknownHashes) => false,
             Self::Mirror(_)
             | Self::UnreadableSource(_)
+            | Self::UnsteadySource(_)
             | Self::Store(_)
             | Self::Transfer(_)
             | Self::Index(_)

@@ -375,17 +375,21 @@ fn nothing_is_given_up_while_a_mirror_delivers_nothing_of_the_datafile() {
     keys.for_each(|key| backends.delete(&record, key));
     let file = cluster.shell(&format!("find usb -size {}c", record.object_bytes + 32));
     let file = file.trim();
-    cluster.shell(&format!("cp {file} whole && truncate -s 0 {file}"));
+    // The file is put on a disk that then shrinks, so that each read of it fails.
+    cluster.shell(&format!(
+        "mkdir one; cp {file} one/file; mkfs.ext4 -q -d one one.img 32M; mount -o loop,ro one.img one
+         mount --bind one/file {file}; truncate -s 4096 one.img; losetup -c $(findmnt -no SOURCE one)"
+    ));
     let accept = "--repair --from ~/usb --accept-loss --apply";
     cluster
         .run(&format!("fsck files {KIT} --read-data {accept}"))
         .fails_naming(&["no byte of", "nothing is given up"]);
-    cluster.shell(&format!("cp whole {file}"));
+    cluster.shell(&format!("umount {file} one"));
     check(&mut cluster, accept, 0);
     assert_eq!(failing(&cluster, "mnt/.snapshots/kept"), [""; 0]);
 }
 
-/// The copier had saved a part of the damaged datafile, so the loss was accepted although an earlier state had the files.
+/// The copier had saved a part of the datafile, so its loss was accepted although an earlier state had the files.
 #[test]
 fn files_that_a_mirror_has_from_before_a_compaction_are_not_given_up() {
     let Some(mut cluster) = patient_three_locations() else {
@@ -400,16 +404,19 @@ fn files_that_a_mirror_has_from_before_a_compaction_are_not_given_up() {
     cluster.run("sync ~/mnt").ok();
     cluster.run("mirror files ~/usb").ok();
     let backends = Backends::of(&cluster);
-    let first = backends.largest_data().0.datafile;
-    cluster.shell("rm expected/d/[1-5]? mnt/d/[1-5]?");
+    let mirrored = backends.newest_data().0.datafile;
+    cluster.shell("rm expected/d/?[1-9] mnt/d/?[1-9]");
     wait_for("the compaction", || {
         cluster.run("sync ~/mnt").ok();
-        holds(backends.largest_data().0.datafile != first, "not compacted")
+        holds(
+            backends.largest_data().0.datafile > mirrored,
+            "not compacted",
+        )
     });
     cluster.run("cache evict --all ~/mnt").ok();
     let (_, stripe) = backends.largest_data();
     for shard in [0, 2] {
-        zero_sector(&cluster, |key| key == stripe.piece_key(shard, 2));
+        zero_sector(&cluster, |key| key == stripe.piece_key(shard, 0));
     }
     check(&mut cluster, "--read-data --repair", 14);
     wait_for("a state with a gap", || {

@@ -17,6 +17,7 @@ use qsfs_zstor::key::VolumeKey;
 use qsfs_zstor::piece::verify_piece;
 use qsfs_zstor::record::EncodingRecord;
 use std::cmp::Reverse;
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::ErrorKind;
 use std::ops::Range;
@@ -244,22 +245,22 @@ impl ObjectCopies<'_> {
         Ok(())
     }
 
-    /// Writes the object with this header to `spool`, and returns the number of chunks that all copies have lost.
+    /// Writes the object with this header to `spool`, and returns the chunks that all copies have lost.
     async fn write(
         &mut self,
         header: &ObjectHeader,
         key: &VolumeKey,
         spool: &Spool,
-    ) -> std::io::Result<u32> {
+    ) -> std::io::Result<BTreeSet<u32>> {
         let opener = ChunkOpener::new(key, header.ids());
         spool.write_at(&header.encode(key), 0)?;
-        let mut lost = 0;
+        let mut lost = BTreeSet::new();
         for chunk in 0..header.chunks() {
             match self.chunk(header, &opener, chunk).await {
                 Some(cipher) => {
                     spool.write_at(&cipher, header.object_range(chunk..chunk + 1).start)?
                 }
-                None => lost += 1,
+                None => lost.extend([chunk]),
             }
         }
         Ok(lost)
@@ -270,7 +271,7 @@ impl ObjectCopies<'_> {
 pub(super) struct GatheredObject {
     header: ObjectHeader,
     spool: Spool,
-    lost_chunks: u32,
+    lost_chunks: BTreeSet<u32>,
     /// Whether a source has ever had all of it.
     was_copied_whole: bool,
 }
@@ -278,8 +279,8 @@ pub(super) struct GatheredObject {
 impl GatheredObject {
     /// Whether the sources have got the object only after it was damaged. Their earlier states may then have its files
     /// in other datafiles.
-    pub(super) const fn is_only_remains(&self) -> bool {
-        self.lost_chunks > 0 && !self.was_copied_whole
+    pub(super) fn is_only_remains(&self) -> bool {
+        !self.lost_chunks.is_empty() && !self.was_copied_whole
     }
 
     /// Writes the object to a file. Lost chunks become zeros, which do not authenticate.
@@ -300,7 +301,7 @@ impl GatheredObject {
 
     /// Returns the object if no chunk is lost.
     pub(super) fn into_whole(self) -> Result<(ObjectHeader, Spool), RestoreError> {
-        match self.lost_chunks {
+        match self.lost_chunks.len() {
             0 => Ok((self.header, self.spool)),
             _ => Err(RestoreError::NoChunk),
         }
@@ -375,13 +376,23 @@ pub(super) async fn gather(
             "{file} of a mirror cannot be read completely, and is read again before anything is given up"
         );
     }
-    drop(gathered);
+    let lost_at_first = gathered
+        .ok()
+        .map(|mut versions| versions.swap_remove(0).lost_chunks);
     tokio::time::sleep(READ_AGAIN_AFTER).await;
-    let mut failures = ReadFailures::default();
-    let gathered = gather_once(outside, wanted, &mut failures).await;
-    failures
-        .without_any_byte
-        .map_or(gathered, |file| Err(RestoreError::UnreadableSource(file)))
+    let mut again = ReadFailures::default();
+    let gathered = gather_once(outside, wanted, &mut again).await;
+    if let Some(file) = again.without_any_byte {
+        return Err(RestoreError::UnreadableSource(file));
+    }
+    let has_lost_more = lost_at_first.is_some_and(|lost| match &gathered {
+        Ok(versions) => !versions[0].lost_chunks.is_subset(&lost),
+        Err(error) => error.is_final(),
+    });
+    match has_lost_more {
+        true => Err(RestoreError::UnsteadySource(failures.files.swap_remove(0))),
+        false => gathered,
+    }
 }
 
 /// The files of mirrors whose reads have failed, while no other copy had all that is missing.
@@ -466,6 +477,7 @@ async fn gather_once(
             .write(&header, &key, &spool)
             .await
             .map_err(TransferError::Spool)?;
+        let is_whole = lost_chunks.is_empty();
         versions.push(GatheredObject {
             header,
             spool,
@@ -473,12 +485,16 @@ async fn gather_once(
             was_copied_whole,
         });
         // Without a record, any whole version will do.
-        if lost_chunks == 0 && record.is_none() {
+        if is_whole && record.is_none() {
             break;
         }
     }
-    versions.sort_by_key(|object| Reverse(object.header.chunks() - object.lost_chunks));
-    if versions.first().is_some_and(|best| best.lost_chunks == 0) {
+    versions
+        .sort_by_key(|object| Reverse(object.header.chunks() as usize - object.lost_chunks.len()));
+    if versions
+        .first()
+        .is_some_and(|best| best.lost_chunks.is_empty())
+    {
         return Ok(versions);
     }
     copies.report_failures(failures)?;

@@ -49,7 +49,7 @@ impl EarlierMirrorStates {
         Namespace::reset(&mirror.scratch)?;
         std::fs::create_dir(&mirror.scratch).map_err(DiskError::io("create", &mirror.scratch))?;
         let (volume, _) = Box::pin(mirror.open_state(&[file], false)).await?;
-        // The journals between the two states are not read, so only the attributes of a file say whether it has changed.
+        // The journals between the two states are not read, so only its attributes say whether a file has changed.
         let writes = LaterWrites::create(&mirror.scratch.join("writes"), u64::MAX)?;
         let state = CompleteState {
             journal: volume.head.0,
