@@ -33,6 +33,7 @@ pub use layout::{
 };
 pub use message::MessagePlace;
 pub use object::{CHUNKS_MAX, OBJECT_VERSION, ObjectError, ObjectHeader};
+#[doc(hidden)]
 pub use proof::MemoryError;
 pub use read_plan::{PieceRef, ReadPlan, TooFewShards};
 pub use recover::{RecoverError, RecoveredStripe, record_from_pieces};

@@ -19,6 +19,7 @@ use std::sync::{Mutex, PoisonError};
 
 /// Bytes that have changed in memory, or were computed wrongly.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[doc(hidden)]
 pub enum MemoryError {
     /// An encrypted chunk or a header does not open, or gives other bytes.
     #[error("encrypted data did not decrypt to its original")]
