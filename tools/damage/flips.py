@@ -211,7 +211,10 @@ def trial(home: Home, job: Job, flips_max: int, dice: random.Random) -> Counter[
     # An extraction does not read the records.
     home.start_metad()
     home.start_agent()
-    outcome["unreadable"] = home.call(f"fsck files --kit {home.kit} --read-data").returncode != 0
+    checked = home.call(f"fsck files --kit {home.kit} --read-data")
+    if checked.returncode:
+        outcome["unreadable"] = 1
+        print(f"fsck has ended with {checked.returncode}: {checked.stdout}{checked.stderr}")
     return outcome
 
 
