@@ -107,7 +107,13 @@ fn recover_acts_only_on_a_lost_cluster_and_only_with_apply() {
         "{output}"
     );
 
-    let before = (files(&data), fs::read(data.join("node.toml")).unwrap());
+    // The interruption may come between a file and its spare copy, which any reader then makes.
+    let contents = || {
+        let mut names = files(&data);
+        names.retain(|name| Path::new(name).extension() != Some("spare".as_ref()));
+        (names, fs::read(data.join("node.toml")).unwrap())
+    };
+    let before = contents();
     let plan = recover(&daemons, false).ok().stdout;
     for word in [
         "interrupted",
@@ -118,8 +124,7 @@ fn recover_acts_only_on_a_lost_cluster_and_only_with_apply() {
     ] {
         assert!(plan.contains(word), "{word} is missing: {plan}");
     }
-    let after = (files(&data), fs::read(data.join("node.toml")).unwrap());
-    assert_eq!(before, after, "a plan changes nothing");
+    assert_eq!(before, contents(), "a plan changes nothing");
 
     let done = recover(&daemons, true).ok().stdout;
     for word in ["is lost", " UTC, ", "cluster file: "] {
