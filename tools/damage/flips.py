@@ -29,12 +29,12 @@ PAUSE_S = 0.01
 
 
 def flip_one(pid: int, dice: random.Random) -> None:
-    """Flips a bit in a page of the heaps or stacks that is in use. Raises OSError if the process or the page is gone."""
+    """Flips a bit in a used page of the heaps or stacks. Raises OSError if the process or the page is gone."""
     spans = []
     for line in Path(f"/proc/{pid}/maps").read_text().splitlines():
-        span, rights, _, _, inode = line.split()[:5]
+        bounds, rights, _, _, inode = line.split()[:5]
         if rights == "rw-p" and inode == "0":
-            spans.append(range(*(int(address, 16) // PAGE_BYTES for address in span.split("-"))))
+            spans.append(range(*(int(address, 16) // PAGE_BYTES for address in bounds.split("-"))))
     if not spans:
         raise ProcessLookupError(pid)
     with open(f"/proc/{pid}/pagemap", "rb", 0) as pages, open(f"/proc/{pid}/mem", "r+b", 0) as memory:
@@ -73,7 +73,9 @@ class Home:
 
     def call(self, line: str, timeout_s: int = PATIENCE_S) -> subprocess.CompletedProcess[str]:
         command = [str(self.program), *line.split()]
-        return subprocess.run(command, env=self.environment, capture_output=True, text=True, timeout=timeout_s, check=False)
+        return subprocess.run(
+            command, env=self.environment, capture_output=True, text=True, timeout=timeout_s, check=False
+        )
 
     def run(self, line: str, timeout_s: int = PATIENCE_S) -> str:
         done = self.call(line, timeout_s)
