@@ -258,7 +258,8 @@ def main() -> int:
     if arguments.inside:
         return campaign(arguments)
     with tempfile.TemporaryDirectory() as dir:
-        sandbox = "bwrap --ro-bind / / --dev /dev --dev-bind /dev/fuse /dev/fuse --proc /proc --tmpfs /run".split()
+        sandbox = ["bwrap", "--ro-bind", "/", "/", "--dev", "/dev", "--dev-bind", "/dev/fuse", "/dev/fuse"]
+        sandbox += ["--proc", "/proc", "--tmpfs", "/run"]
         sandbox += ["--tmpfs", dir, "--unshare-net", "--unshare-pid", "--die-with-parent", "--cap-add", "ALL"]
         # A machine that has QSFS installed keeps its own settings and sockets out of reach.
         sandbox += [word for own in ["/etc/qsfs", "/var/lib/qsfs"] if Path(own).exists() for word in ["--tmpfs", own]]
