@@ -215,9 +215,10 @@ impl Machine {
     }
 
     pub(crate) fn is_writable(&self) -> bool {
-        let flags = nix::sys::statvfs::statvfs(&self.mount()).map(|found| found.flags());
+        // The flags come second, because the bare directory is writable too.
+        let flags = || nix::sys::statvfs::statvfs(&self.mount()).map(|found| found.flags());
         process::is_mounted(&self.mount())
-            && flags.is_ok_and(|flags| !flags.contains(nix::sys::statvfs::FsFlags::ST_RDONLY))
+            && flags().is_ok_and(|flags| !flags.contains(nix::sys::statvfs::FsFlags::ST_RDONLY))
     }
 }
 

@@ -31,6 +31,15 @@ fn wait_until_writable(machine: &Machine) {
     wait_for("the writer", || holds(machine.is_writable(), "read-only"));
 }
 
+/// The mount table is no proof of the role, because a standby is marked read-only only after it is mounted.
+fn wait_for_a_write(machine: &Machine) {
+    wait_for("a write", || {
+        let is_written =
+            machine.is_writable() && fs::write(machine.mount().join("probe"), "").is_ok();
+        holds(is_written, "read-only")
+    });
+}
+
 fn push(machine: &Machine, photos: Range<u64>) {
     add(&machine.mount(), photos);
     wait_for_success("a push", || machine.run("sync @-mount"));
@@ -366,7 +375,7 @@ fn one_of_three_voters_needs_no_command_and_elects_no_older_log() {
     add(&household.mount(), 2..4);
     household.push();
     household.restore(Ams, &image);
-    wait_until_writable(household.machine(Ams));
+    wait_for_a_write(household.machine(Ams));
     assert_photos(&household.mount(), 0..4);
     wait_for("the repairs", || household.healed());
 
@@ -379,7 +388,7 @@ fn one_of_three_voters_needs_no_command_and_elects_no_older_log() {
     household.power_on(Syd, 100.0);
     household.wait_for_advice("recover machine");
     household.power_on(Par, 100.0);
-    wait_until_writable(household.machine(Ams));
+    wait_for_a_write(household.machine(Ams));
     assert_photos(&household.mount(), 0..6);
     wait_for("the repairs", || household.healed());
     assert_no_panic(&household);
