@@ -80,6 +80,10 @@ fn only_home(site: &Site) -> (Machine, Image) {
     ];
     nas.set_up_server(&format!("{INIT} --retain 30d"));
     push(&nas, 0..2);
+    // Otherwise the first state could have the next push too.
+    wait_for_success("the first retained state", || {
+        nas.run("fsck photos --kit ~/photos.kit --state 1")
+    });
     let image = Image::take(&nas, SYSTEM_DISK);
     push(&nas, 2..4);
     (nas, image)
