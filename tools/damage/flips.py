@@ -107,7 +107,8 @@ COLUMNS = ["trials", "flips", "harmless", "caught", "crashed", "failed", *HARMS]
 def work(home: Home, job: Job, outcome: Counter[str]) -> None:
     try:
         job.run(home)
-    except (OSError, RuntimeError, subprocess.TimeoutExpired):
+    except (OSError, RuntimeError, subprocess.TimeoutExpired) as error:
+        print(f"{job} has failed: {error!r:.300}")
         outcome["failed"] = 1
 
 

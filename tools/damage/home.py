@@ -69,7 +69,7 @@ class Home:
         """Runs a command as the process `command`, which can get flips."""
         self.serve("command", line)
         if self.daemons["command"].wait(JOB_S):
-            raise RuntimeError(f"qsfs {line}")
+            raise RuntimeError(self.daemons["command"].returncode, Path("command.log").read_bytes()[-200:])
 
     def start_metad(self) -> None:
         self.serve("metad", "metad serve --data metad")
