@@ -78,7 +78,7 @@ JOBS = [
     Job("agent", Home.drain, disks=4),
     Job("agent", Home.reencrypt),
     Job("metad", Home.reencrypt),
-    Job("command", Home.mirror, prepare=Home.prepare_mirror, judge=Home.judge_mirror, pause_s=0.003),
+    Job("command", Home.mirror, prepare=Home.prepare_mirror, judge=Home.judge_mirror),
     Job("command", Home.recover, prepare=Home.prepare_recovery, judge=Home.judge_recovery),
     Job(
         "metad",
