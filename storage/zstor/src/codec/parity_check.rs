@@ -13,9 +13,10 @@ use crate::policy::Geometry;
 
 /// Bytes of every shard that are summed at a time. The sum stays in the processor's cache.
 const STRIP_BYTES: usize = 16 << 10;
-/// The root of `g`. It is the index of no shard. A damaged table makes equal errors in all shards with one coefficient.
-/// With this root, these cancel out in no geometry below 30 shards.
-const ROOT: u8 = 250;
+/// The roots of the polynomials `g`. They are the indices of no shard. A damaged table makes equal errors in all shards
+/// with one coefficient. With the first root, these cancel out only in wide geometries, which get a second sum.
+const ROOTS: [u8; 2] = [250, 251];
+const WIDE_FROM_SHARDS: usize = 30;
 
 fn power(base: u8, exponent: usize) -> u8 {
     (0..exponent).fold(1, |result, _| product(result, base))
@@ -37,27 +38,36 @@ fn distances(at: u8, count: usize, left_out: u8) -> u8 {
 #[derive(Debug, Clone)]
 pub struct ParityCheck {
     data: usize,
-    weights: Vec<u8>,
+    /// The weights of the shards in each sum.
+    sums: Vec<Vec<u8>>,
 }
 
 impl ParityCheck {
     /// Computes the weights.
     pub fn new(geometry: Geometry) -> Self {
-        let weight = |shard: u8| {
-            let numerator = power(shard ^ ROOT, geometry.parity() - 1);
-            quotient(numerator, distances(shard, geometry.total(), shard))
+        let weights = |root: &u8| {
+            let weight = |shard: u8| {
+                let numerator = power(shard ^ root, geometry.parity() - 1);
+                quotient(numerator, distances(shard, geometry.total(), shard))
+            };
+            (0..=u8::MAX).take(geometry.total()).map(weight).collect()
         };
+        let count = 1 + usize::from(geometry.total() >= WIDE_FROM_SHARDS);
         Self {
             data: geometry.data(),
-            weights: (0..=u8::MAX).take(geometry.total()).map(weight).collect(),
+            sums: ROOTS[..count].iter().map(weights).collect(),
         }
     }
 
     /// Whether the parity fits the data. `row` has the payloads of all shards in order, with equal lengths.
     pub fn holds(&self, row: &[&[u8]]) -> bool {
-        assert_eq!(row.len(), self.weights.len(), "one payload per shard");
+        self.sums.iter().all(|weights| Self::is_zero(weights, row))
+    }
+
+    fn is_zero(weights: &[u8], row: &[&[u8]]) -> bool {
+        assert_eq!(row.len(), weights.len(), "one payload per shard");
         let kernel = Kernel::fastest();
-        let factors = Vec::from_iter(self.weights.iter().map(|weight| kernel.computed(*weight)));
+        let factors = Vec::from_iter(weights.iter().map(|weight| kernel.computed(*weight)));
         let bytes = row[0].len();
         // A strip that passes leaves zeros for the next one.
         let mut sum = vec![0; STRIP_BYTES.min(bytes)];
@@ -133,7 +143,7 @@ mod tests {
 
     #[test]
     fn the_errors_of_a_damaged_table_do_not_cancel_out() {
-        let geometries = (2..30).flat_map(|total| {
+        let geometries = (2..=64).flat_map(|total| {
             (1..total).map(move |data| Geometry::new(data, total - data).unwrap())
         });
         for geometry in geometries {
