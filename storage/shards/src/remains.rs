@@ -2,7 +2,6 @@
 
 use crate::{ShardClients, ShardsError};
 use bytes::Bytes;
-use futures::future::join_all;
 use qsfs_zdb::client::ClientError;
 use qsfs_zstor::codec::{PieceRef, ReadPlan, Stripe};
 use qsfs_zstor::id::BackendId;
@@ -24,16 +23,7 @@ impl ShardClients {
             let key = stripe.piece_key(u32::try_from(shard).unwrap_or(u32::MAX), piece);
             self.unverified(record.shards[shard].backend, key)
         };
-        loop {
-            let needed = remains.needed(range.clone());
-            if needed.is_empty() {
-                return;
-            }
-            let values = join_all(needed.iter().copied().map(read)).await;
-            for (piece, value) in needed.into_iter().zip(values) {
-                remains.supply(piece, value);
-            }
-        }
+        remains.fetch(range, read).await;
     }
 
     /// Reads a range of an object from its pieces as they are. Any byte may be wrong, so the result is only of use to a

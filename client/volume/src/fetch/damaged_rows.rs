@@ -5,7 +5,7 @@
 
 use super::{ChunkResult, Chunks, FetchError, Fetcher, HEDGE_AFTER, Object};
 use bytes::Bytes;
-use futures::future::{BoxFuture, FutureExt, join_all};
+use futures::future::{BoxFuture, FutureExt};
 use qsfs_link::Class;
 use qsfs_zstor::codec::PieceRef;
 use qsfs_zstor::id::Salt;
@@ -204,17 +204,8 @@ impl Fetcher {
         let mut kept = self.damaged_rows.remains.lock().await;
         kept.take_if(|remains| remains.stripe() != object.stripe());
         let remains = kept.get_or_insert_with(|| StripeRemains::new(*object.stripe()));
-        loop {
-            let needed = remains.needed(range.clone());
-            if needed.is_empty() {
-                break;
-            }
-            let read = |piece: PieceRef| self.fetch_unverified(class, object, piece);
-            let values = join_all(needed.clone().into_iter().map(read)).await;
-            for (piece, value) in needed.into_iter().zip(values) {
-                remains.supply(piece, value);
-            }
-        }
+        let read = |piece: PieceRef| self.fetch_unverified(class, object, piece);
+        remains.fetch(range, read).await;
         let fetched = remains.clone();
         let opened = tokio::task::spawn_blocking(move || open(&fetched))
             .await

@@ -190,6 +190,16 @@ impl ChunkSealer {
         Ok(entries)
     }
 
+    /// Seals a chunk as its entry describes it, or returns `None`. Another compressor may give other bytes of the same
+    /// length, so the result must stay in this process until it is known to be the former ciphertext.
+    #[doc(hidden)]
+    pub fn seal_again(&self, chunk: u32, entry: ChunkEntry, plain: &[u8]) -> Option<Vec<u8>> {
+        let mut out = vec![0; plain.len() + TAG_BYTES];
+        let made = self.seal_chunk(chunk, plain, &mut out, entry.compressed);
+        out.truncate(entry.cipher_bytes as usize);
+        (made.ok()? == entry).then_some(out)
+    }
+
     /// Whether the expanded key that has sealed all chunks so far is still the one for `key` and `ids`.
     #[doc(hidden)]
     pub fn has_key(&self, key: &VolumeKey, ids: &ObjectIds) -> bool {

@@ -1,7 +1,7 @@
 //! Reads from rows that have too few intact pieces, with the help of their damaged pieces.
 //!
 //! ```text
-//! needed(range) -> fetch without verification -> supply(piece) -> needed(range) ... empty -> open_chunk()
+//! fetch(range), without verification -> open_chunk() -> if that fails: doubt(range) -> fetch(range) -> open_chunk()
 //! ```
 //!
 //! A bad sector spoils the hash of a whole piece, but only one or two of its chunks. The erasure code works on each
@@ -14,6 +14,7 @@ use super::{ChunkOpener, ObjectHeader, PieceRef, PieceSlice, Stripe, StripeCoder
 use crate::key::VolumeKey;
 use crate::piece::{PIECE_HEADER_BYTES, verify_piece};
 use bytes::Bytes;
+use futures::future::join_all;
 use std::collections::BTreeMap;
 use std::ops::Range;
 
@@ -112,6 +113,40 @@ impl StripeRemains {
             .entry(piece.piece)
             .or_default()
             .insert(piece.shard, found);
+    }
+
+    /// Gets all pieces that may help with a range of the object. `read` returns the unverified value of a piece.
+    pub async fn fetch<F: Future<Output = Option<Bytes>>>(
+        &mut self,
+        range: Range<u64>,
+        read: impl Fn(PieceRef) -> F,
+    ) {
+        loop {
+            let needed = self.needed(range.clone());
+            if needed.is_empty() {
+                return;
+            }
+            let reads = Vec::from_iter(needed.iter().map(|piece| read(*piece)));
+            for (piece, value) in needed.into_iter().zip(join_all(reads).await) {
+                self.supply(piece, value);
+            }
+        }
+    }
+
+    /// Treats the intact pieces with this range as damaged, and returns whether there were any. A piece may have
+    /// changed before it got its hash, but after its parity was made.
+    pub fn doubt(&mut self, range: Range<u64>) -> bool {
+        let mut has_any = false;
+        for slice in self.stripe.layout().locate(range) {
+            let row = self.rows.get_mut(&slice.piece);
+            if let Some(found) = row.and_then(|row| row.get_mut(&slice.shard))
+                && let FoundPayload::Intact(payload) = found
+            {
+                *found = FoundPayload::Damaged(payload.clone());
+                has_any = true;
+            }
+        }
+        has_any
     }
 
     /// Makes the absent pieces needed again, because their backends may have returned.
