@@ -125,6 +125,8 @@ async fn run_node(
         stop.clone()
             .run_until_cancelled_owned(report_process(core.network.clone())),
     );
+    let sums = status::divergence::report_sums(core.machine.clone(), core.network.clone());
+    tokio::spawn(stop.clone().run_until_cancelled_owned(sums));
     let renewal_task =
         start_certificate_renewal(&dir, &identity, &authority, (&core, &node), &stop).await?;
     let backup_task = tokio::spawn(crate::backup::run(

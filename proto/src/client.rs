@@ -209,6 +209,13 @@ impl MetadClient {
         Some(self.identity.as_ref()?.current().authority())
     }
 
+    /// Whether the certificate of this client only allows it to read.
+    #[doc(hidden)]
+    pub fn is_read_only(&self) -> bool {
+        let identity = self.identity.as_ref();
+        identity.is_some_and(|identity| identity.peer().is_read_only())
+    }
+
     /// The time of this client's cluster, which every answer tells.
     #[doc(hidden)]
     pub fn clock(&self) -> crate::internal::ClusterClock {

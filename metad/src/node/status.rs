@@ -6,6 +6,7 @@ mod advice;
 mod capacity;
 pub mod certificates;
 mod clocks;
+pub(super) mod divergence;
 mod failing_machines;
 pub mod findings;
 mod forecast;
@@ -246,6 +247,9 @@ pub(super) async fn gather(
         failing_machines::find(others.chain(nodes.iter().flatten().map(|info| &info.process)))
     });
     view.findings.extend(repaired.unwrap_or_default());
+    let rows = state.members.iter().chain(&state.copies);
+    view.findings
+        .extend(divergence::among(rows, consensus, network));
     let capacity = ClusterCapacity::new(&state.sites, &state.backends, &view.facts);
     let largest = state.largest_volume.as_ref();
     let room_bytes = largest
@@ -734,7 +738,8 @@ fn volume_inputs(
             head: volume.head.datafile.0,
             datafiles: totals.datafiles,
             below_policy: health.below_policy,
-            unreadable: health.unreadable,
+            unreadable: health.unreadable + health.undecryptable(),
+            undecryptable: health.undecryptable(),
             to_reencode: health.to_reencode,
             bytes: totals.bytes,
             at_risk_bytes: said.at_risk_bytes,

@@ -26,6 +26,7 @@ pub mod changes;
 pub(crate) mod choices;
 pub mod clients;
 pub mod command;
+pub(crate) mod content_faults;
 mod custody;
 pub(crate) mod forks;
 pub mod graces;
@@ -488,6 +489,16 @@ fn mutate<K: Kv>(
             records,
         } => records::abandon(state, (*volume, *epoch), records, now_ms),
         Mutation::SwapShard { .. } => records::swap(state, mutation, now_ms),
+        Mutation::ReportContents {
+            volume,
+            datafile,
+            salt,
+            is_undecryptable,
+            has_wrong_parity,
+        } => {
+            let fault = content_faults::ContentFault::of(*is_undecryptable, *has_wrong_parity);
+            content_faults::report(state, (*volume, *datafile, *salt), fault)
+        }
         Mutation::ReportShards { reports } => {
             records::report(state, reports, records::Markable::All)
         }

@@ -23,6 +23,7 @@ mod read_cache;
 pub mod rows;
 pub mod sled_kv;
 pub mod snapshot;
+pub(crate) mod state_sums;
 
 #[cfg(test)]
 mod tests;
@@ -161,6 +162,7 @@ struct StateMachineInner {
     changed: tokio::sync::watch::Sender<u64>,
     change_log: ChangeLog,
     incoming: Mutex<u64>,
+    compared: state_sums::ComparedStates,
 }
 
 impl std::fmt::Debug for StateMachine {
@@ -208,6 +210,7 @@ impl StateMachine {
                 changed: tokio::sync::watch::Sender::new(applied),
                 change_log: ChangeLog::new(applied),
                 incoming: Mutex::new(0),
+                compared: state_sums::ComparedStates::default(),
             }),
         })
     }
@@ -410,6 +413,27 @@ impl StateMachine {
     /// Applies entries, and commits their changes together with the id of the last one. Also returns whether
     /// [`Self::flush_memory`] is due.
     pub fn apply(
+        &self,
+        entries: Vec<LogEntry>,
+    ) -> Result<(Vec<Response>, MemoryPressure), StateMachineError> {
+        let Some(last) = self.last_compared(&entries)? else {
+            return self.apply_batch(entries);
+        };
+        let mut first = entries;
+        let rest = first.split_off(last + 1);
+        let (mut responses, mut pressure) = self.apply_batch(first)?;
+        self.keep_for_comparison();
+        if !rest.is_empty() {
+            let (more, newer) = self.apply_batch(rest)?;
+            responses.extend(more);
+            if pressure == MemoryPressure::Room {
+                pressure = newer;
+            }
+        }
+        Ok((responses, pressure))
+    }
+
+    fn apply_batch(
         &self,
         entries: Vec<LogEntry>,
     ) -> Result<(Vec<Response>, MemoryPressure), StateMachineError> {

@@ -144,6 +144,7 @@ pub(super) fn permit_mutation(
         | Mutation::AbandonStripes { volume, .. }
         | Mutation::AcceptLoss { volume, .. }
         | Mutation::ReportUnrecorded { volume, .. }
+        | Mutation::ReportContents { volume, .. }
         | Mutation::ReleaseDatafiles { volume, .. } => Allowed::Volume(*volume),
         Mutation::ReportMirror { volume, .. } => Allowed::Reader(*volume),
         Mutation::ReplaceRecord { record, .. } => Allowed::Volume(record.volume),

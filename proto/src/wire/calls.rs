@@ -111,6 +111,7 @@ wire_oneof!(Mutation in mutation;
         SetTailLog = SetTailLog { volume, log },
         SetOffsiteWithin = SetOffsiteWithin { volume, within_ms },
         SetLocations = SetLocations { volume, policy, locations },
+        ReportContents = ReportContents { volume, datafile, salt, is_undecryptable, has_wrong_parity },
         SetFsync = SetFsync { volume, mode },
         SetHandover = SetHandover { volume, handover },
         SetLabelSecret = SetLabelSecret { volume, epoch, secret },

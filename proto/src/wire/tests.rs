@@ -667,6 +667,7 @@ arb_struct!(VolumeStatus {
     set_aside,
     tail_absent,
     unrecorded,
+    undecryptable,
     capacity,
     offsite,
     slowdown,
@@ -861,6 +862,10 @@ arb_enum!(Mutation:
     |r| Self::MergeChoices { start_s: Arb::arb(r), term: Arb::arb(r), index: Arb::arb(r), choices: Arb::arb(r) },
     |_| Self::DismissLostChanges,
     |r| Self::AcceptLoss { volume: Arb::arb(r), epoch: Arb::arb(r), datafiles: Arb::arb(r) },
+    |r| Self::ReportContents {
+        volume: Arb::arb(r), datafile: Arb::arb(r), salt: Arb::arb(r),
+        is_undecryptable: Arb::arb(r), has_wrong_parity: Arb::arb(r),
+    },
     |r| Self::ReportUnrecorded { volume: Arb::arb(r), epoch: Arb::arb(r), datafiles: Arb::arb(r) },
     |r| Self::RecoverVolume {
         id: Arb::arb(r), name: Arb::arb(r), policy: Arb::arb(r), key_id: Arb::arb(r), epoch: Arb::arb(r),

@@ -566,6 +566,7 @@ wire_struct!(VolumeStatus {
     set_aside,
     tail_absent,
     unrecorded,
+    undecryptable,
     capacity,
     offsite,
     slowdown,

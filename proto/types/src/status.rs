@@ -205,6 +205,9 @@ pub struct VolumeStatus {
     /// Datafiles that files use, and of which a recovery has found nothing. `unreadable` does not count them.
     #[serde(default)]
     pub unrecorded: u64,
+    /// The part of `unreadable` that has enough shards, but was damaged before these got their hashes.
+    #[serde(default)]
+    pub undecryptable: u64,
     /// What the disks hold at the policy. `None` if they cannot meet it, and from older versions.
     #[serde(default)]
     pub capacity: Option<crate::internal::VolumeCapacity>,

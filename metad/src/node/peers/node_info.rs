@@ -34,6 +34,8 @@ pub struct NodeInfo {
     pub clock_ms: u64,
     /// Host and addresses of the process.
     pub process: qsfs_proto::api::ProcessReport,
+    /// The sums of its newest states that the nodes compare, the newest first.
+    pub state_sums: Vec<qsfs_metad_storage::internal::StateSum>,
     /// How far the node's clock was ahead of the leader's clock when the report arrived.
     #[serde(skip)]
     pub clock_ahead_ms: i64,

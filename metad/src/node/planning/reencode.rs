@@ -1,6 +1,6 @@
 //! Brings the datafiles of a volume to the geometry of its policy, one at a time. Datafiles have another geometry after
 //! a change of the policy, or if they were pushed while too few backends were up. Journals and checkpoints are also
-//! re-encoded if that gives them a greater margin beyond the policy.
+//! re-encoded if that gives them a greater margin beyond the policy, and so is a stripe with wrong parity.
 //!
 //! ```text
 //! place a new stripe -> each of its agents reads the object and stores its own shards
@@ -26,7 +26,7 @@ use qsfs_zstor::id::{AgentId, BackendId, DatafileId, Salt, ShardHash, VolumeId};
 use qsfs_zstor::internal::{SizedBackend, place};
 use qsfs_zstor::policy::Geometry;
 use qsfs_zstor::random::os_rng;
-use qsfs_zstor::record::EncodingRecord;
+use qsfs_zstor::record::{EncodingRecord, ShardState};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -139,7 +139,7 @@ impl Reencoder {
             .consensus
             .machine()
             .read(|state| wider_stripe(state, volume, old, candidates))?;
-        let Some((geometry, placed)) = wider else {
+        let Some((geometry, placed)) = wider.filter(|_| !self.is_unreadable(old)) else {
             return Ok(false);
         };
         self.replace(old, new_stripe(old, geometry)?, placed)
@@ -178,7 +178,9 @@ impl Reencoder {
                 .read(|state| state.records_after(id, after, PAGE))
                 .unwrap_or_default();
             let outdated = page.iter().find(|record| {
-                has_outdated_geometry(record, &volume.policy) && !self.is_unreadable(record)
+                let has_wrong_parity = machine.read(|state| state.has_wrong_parity(record));
+                (has_outdated_geometry(record, &volume.policy) || has_wrong_parity.unwrap_or(false))
+                    && !self.is_unreadable(record)
             });
             let Some(reached) = outdated.or(page.last()) else {
                 return;
@@ -216,7 +218,10 @@ impl Reencoder {
                 term.index.sites(),
             ))
         });
+        // The parity of an object that does not decrypt may have its right bytes.
+        let machine = self.consensus.machine();
         assessed.flatten().is_some_and(|one| one.unreadable)
+            || machine.read(|state| state.is_undecryptable(record).unwrap_or(true))
     }
 
     fn is_paused(&self) -> bool {
@@ -308,8 +313,16 @@ impl Reencoder {
         backends: &[Backend],
     ) -> Result<Vec<ShardHash>, ReencodeFailure> {
         let (sender, mut answers) = mpsc::channel(ANSWERS_MAX);
+        let mut from = from.clone();
+        let machine = self.consensus.machine();
+        if machine.read(|state| state.has_wrong_parity(&from))? {
+            // Agents read such shards last.
+            for shard in &mut from.shards[from.geometry.data()..] {
+                shard.state = ShardState::Corrupt;
+            }
+        }
         let order = AgentOrder::Reencode {
-            from: Box::new(from.clone()),
+            from: Box::new(from),
             to: Box::new(to.clone()),
         };
         let session = |term: &LeaderTerm, agent: AgentId| Some(term.sessions.get(&agent)?.serial);

@@ -313,6 +313,7 @@ fn describe<K: Kv>(
         | Mutation::ReplaceRecord { .. }
         | Mutation::SwapShard { .. }
         | Mutation::ReportShards { .. }
+        | Mutation::ReportContents { .. }
         | Mutation::ReportRewrite { .. }
         | Mutation::ReportUnrecorded { .. }
         | Mutation::RegisterAgent { .. }

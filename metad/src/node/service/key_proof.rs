@@ -87,6 +87,7 @@ fn lease_use<'a>(
         | Mutation::ScheduleDrills { .. }
         | Mutation::RecordDrill { .. }
         | Mutation::ReportShards { .. }
+        | Mutation::ReportContents { .. }
         | Mutation::SwapShard { .. }
         | Mutation::RegisterAgent { .. }
         | Mutation::RegisterBackend { .. }

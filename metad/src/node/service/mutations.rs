@@ -141,6 +141,15 @@ fn describe(mutation: &Mutation) -> (&'static str, Ids<'_>) {
             };
             ("swap_shard", ids)
         }
+        Mutation::ReportContents {
+            volume, datafile, ..
+        } => {
+            let ids = Ids {
+                datafiles: Some(Datafiles::One(*datafile)),
+                ..of_volume(volume)
+            };
+            ("report_contents", ids)
+        }
         Mutation::ReportShards { reports } => {
             let ids = reports.first().map(|first| Ids {
                 datafiles: Some(Datafiles::One(first.datafile)),

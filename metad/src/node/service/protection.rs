@@ -109,6 +109,7 @@ fn danger<K: Kv>(state: &State<K>, mutation: &Mutation) -> Result<Option<&'stati
         | Mutation::AbandonStripes { .. }
         | Mutation::ReplaceRecord { .. }
         | Mutation::ReportShards { .. }
+        | Mutation::ReportContents { .. }
         | Mutation::ReportRewrite { .. }
         | Mutation::RotateKey { .. }
         | Mutation::SetTailLog { .. }

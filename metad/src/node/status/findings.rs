@@ -227,7 +227,8 @@ fn check_datafiles(volume: &VolumeInputs, damaged: u64, found: &mut Vec<Finding>
         true => format!("{count} datafiles of {name} and its retained states"),
         false => format!("{count} of {} datafiles of {name}", status.datafiles),
     };
-    if status.unreadable > 0 {
+    let short = status.unreadable.saturating_sub(status.undecryptable);
+    if short > 0 {
         let way_out = match status
             .safe_state
             .as_ref()
@@ -241,7 +242,7 @@ fn check_datafiles(volume: &VolumeInputs, damaged: u64, found: &mut Vec<Finding>
         let cause = match damaged {
             0 => "no damage is known, but disks are away, and reads fail until they return"
                 .to_owned(),
-            _ if damaged == status.unreadable => {
+            _ if damaged == short => {
                 "they are damaged, so bring back every disk that is away, and keep replaced ones"
                     .to_owned()
             }
@@ -258,7 +259,7 @@ fn check_datafiles(volume: &VolumeInputs, damaged: u64, found: &mut Vec<Finding>
         };
         let text = format!(
             "{} have too few available shards: {cause}. `qsfs fsck {name}` names the affected files{next}{way_out}",
-            some_datafiles(status.unreadable)
+            some_datafiles(short)
         );
         found.push(Finding::new(
             FindingKind::DataUnreadable,
@@ -266,6 +267,8 @@ fn check_datafiles(volume: &VolumeInputs, damaged: u64, found: &mut Vec<Finding>
             StatusVerdict::Critical,
             text,
         ));
+    } else if status.undecryptable > 0 {
+        found.push(undecryptable_data(status));
     } else if status.unrecorded > 0 {
         found.push(unrecorded_data(status));
     }
@@ -285,6 +288,23 @@ fn check_datafiles(volume: &VolumeInputs, damaged: u64, found: &mut Vec<Finding>
         let text = format!("{datafiles} are below the policy {policy}: {what}");
         found.push(Finding::new(FindingKind::PolicyBelow, name, severity, text));
     }
+}
+
+fn undecryptable_data(status: &VolumeStatus) -> Finding {
+    let name = &status.name;
+    let text = format!(
+        "a part of {} of {name} or its retained states does not decrypt, although the disks are intact; faulty memory \
+         does that. `qsfs fsck {name}` names the affected files. The writer saves what its cache has, and `qsfs fsck \
+         {name} --repair --from SOURCE` takes the rest from a mirror. `qsfs fsck {name} --accept-loss` gives up what \
+         nobody has",
+        units::counted(status.undecryptable, "datafile")
+    );
+    Finding::new(
+        FindingKind::DataUnreadable,
+        name,
+        StatusVerdict::Critical,
+        text,
+    )
 }
 
 fn unrecorded_data(status: &VolumeStatus) -> Finding {

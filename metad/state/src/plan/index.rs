@@ -16,6 +16,7 @@ use super::room_shortage::WantedRoom;
 use super::safe_state::FoundStates;
 use super::waiting::BlockReason;
 use crate::placement::SiteMap;
+use crate::state::content_faults::ContentFault;
 use crate::state::kv::{Kv, KvError};
 use crate::state::record_set::{RUN, RecordSet};
 use crate::state::{ChangedKeys, State};
@@ -55,6 +56,7 @@ pub struct VolumeHealth {
     /// Records with fewer than `k` readable shards.
     pub unreadable: u64,
     damaged: u64,
+    undecryptable: u64,
     /// Records whose shards must move to meet the policy.
     pub(super) misplaced: u64,
     /// The misplaced records that need nothing else, and survive the loss of a disk.
@@ -72,6 +74,12 @@ impl VolumeHealth {
     #[doc(hidden)]
     pub const fn damaged(&self) -> u64 {
         self.damaged
+    }
+
+    /// The number of other records of which a part does not decrypt.
+    #[doc(hidden)]
+    pub const fn undecryptable(&self) -> u64 {
+        self.undecryptable
     }
 
     /// Whether the records below the policy are intact and redundant, and only wait to be moved.
@@ -261,6 +269,8 @@ pub struct Index {
     pub(super) margins: NameMargins,
     pub(super) confined: ConfinedVolumes,
     names_reserve: NamesReserve,
+    /// The records with enough shards whose contents do not decrypt.
+    undecryptable: BTreeMap<VolumeId, BTreeSet<DatafileId>>,
     /// The records below their policy that only retained states have.
     pub(super) held_below_policy: BTreeMap<VolumeId, RecordSet>,
     pub(super) found_states: BTreeMap<VolumeId, FoundStates>,
@@ -457,6 +467,7 @@ impl Index {
             self.blocked.remove_volume(volume);
             self.reasons.retain(|name, _| name.0 != volume);
             self.held_below_policy.remove(&volume);
+            self.undecryptable.remove(&volume);
             self.health.remove(&volume);
             self.exposure.remove_volume(volume);
             self.margins.remove_volume(volume);
@@ -543,7 +554,17 @@ impl Index {
             self.set(name, None);
             return Ok(());
         }
+        let fault = state.content_fault(record)?;
+        let is_undecryptable = match fault {
+            Some(ContentFault::Undecryptable) => true,
+            Some(ContentFault::Accepted) => state.is_present(record)?,
+            Some(ContentFault::WrongParity) | None => false,
+        };
+        one.to_reencode = fault.map_or(one.to_reencode, |fault| fault == ContentFault::WrongParity);
         self.set(name, Some(one));
+        if is_undecryptable && !one.unreadable {
+            self.undecryptable.entry(name.0).or_default().insert(name.1);
+        }
         self.confined.add(record, &self.sites);
         let own_sites = self
             .confined
@@ -588,6 +609,9 @@ impl Index {
         self.names_reserve.remove(name);
         if let Some(held) = self.held_below_policy.get_mut(&name.0) {
             held.remove(name);
+        }
+        if let Some(undecryptable) = self.undecryptable.get_mut(&name.0) {
+            undecryptable.remove(&name.1);
         }
         if let Some(old) = self.assessments.set(name, new) {
             if old.needs_work() {
@@ -696,7 +720,23 @@ impl Index {
 
     /// The sums of the assessments of a volume.
     pub fn health(&self, id: VolumeId) -> VolumeHealth {
-        self.health.get(&id).cloned().unwrap_or_default()
+        VolumeHealth {
+            undecryptable: self
+                .undecryptable
+                .get(&id)
+                .map_or(0, |ids| ids.len() as u64),
+            ..self.health.get(&id).cloned().unwrap_or_default()
+        }
+    }
+
+    /// The datafiles from `first` on that have enough shards, and do not decrypt.
+    pub(super) fn undecryptable(
+        &self,
+        volume: VolumeId,
+        first: DatafileId,
+    ) -> impl Iterator<Item = DatafileId> {
+        let all = self.undecryptable.get(&volume).into_iter();
+        all.flat_map(move |ids| ids.range(first..).copied())
     }
 
     /// Where a volume stays, and where its data is. `None` if it may be anywhere, or if there is only one location.

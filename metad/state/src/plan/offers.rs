@@ -13,19 +13,23 @@ use crate::state::kv::{Kv, KvError};
 use qsfs_types::api::{MetadError, RebuildJob};
 use qsfs_zstor::id::{BackendId, DatafileId, ShardHash, VolumeId};
 use qsfs_zstor::record::EncodingRecord;
+use std::collections::BTreeSet;
 
 /// A page is small, because a client skips the datafiles of which it has no copy.
 const LOST_PAGE: usize = 32;
 
-/// Returns the next records from `first` on that cannot be read, and have a shard to rebuild.
+/// Returns the next records from `first` on that do not decrypt, or that cannot be read and have a shard to rebuild.
 pub fn lost_records<K: Kv>(
     state: &State<K>,
     index: &Index,
     volume: VolumeId,
     first: DatafileId,
 ) -> Result<Vec<EncodingRecord>, KvError> {
-    let ids = index.lost(volume, first).take(LOST_PAGE);
-    ids.filter_map(|id| state.record(volume, id).transpose())
+    let mut ids = BTreeSet::from_iter(index.lost(volume, first).take(LOST_PAGE));
+    ids.extend(index.undecryptable(volume, first).take(LOST_PAGE));
+    ids.into_iter()
+        .take(LOST_PAGE)
+        .filter_map(|id| state.record(volume, id).transpose())
         .collect()
 }
 

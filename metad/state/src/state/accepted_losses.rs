@@ -4,6 +4,7 @@
 //! count it, and its shards on lost backends do not keep these from being retired. It counts again when it can be
 //! repaired, when it loses another backend, or when a rollback brings it back.
 
+use super::content_faults::ContentFault;
 use super::kv::{Kv, KvError, RowKey};
 use super::records::RELEASE_MAX;
 use super::row::{Key, Table};
@@ -49,10 +50,16 @@ pub(super) fn accept<K: Kv>(
     }
     let sites = SiteMap::new(state.backends()?);
     for datafile in datafiles {
-        if let Some(record) = state.record(volume, *datafile)?
-            && !state.is_present(&record)?
-            && let Some(lost) = lost_backends(&record, &sites)
-        {
+        let Some(record) = state.record(volume, *datafile)? else {
+            continue;
+        };
+        if state.is_present(&record)? {
+            continue;
+        }
+        if state.is_undecryptable(&record)? {
+            state.set_content_fault(&record, Some(ContentFault::Accepted))?;
+        }
+        if let Some(lost) = lost_backends(&record, &sites) {
             state.count(&record, false)?;
             state.put_row(key(&record), &lost);
             state.count(&record, true)?;

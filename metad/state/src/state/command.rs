@@ -179,7 +179,7 @@ impl Command {
             Self::Mutation(Mutation::ControlRepairs(RepairChange::SetAbsence { .. })) => 9,
             Self::NoteLocations(_) | Self::Mutation(Mutation::SetLocations { .. }) => 16,
             Self::SetTimeBack(_) => 10,
-            Self::AllowLastBackend => 16,
+            Self::AllowLastBackend | Self::Mutation(Mutation::ReportContents { .. }) => 16,
             Self::BeginTerm { .. } => 16,
             Self::Mutation(Mutation::AcceptLoss { .. } | Mutation::ReportUnrecorded { .. }) => 15,
             Self::Mutation(Mutation::RecoverVolume { .. } | Mutation::SetOffsiteWithin { .. }) => {

@@ -362,7 +362,11 @@ pub(super) fn replace_stripe<K: Kv>(
 ) -> Result<Applied, ApplyCommandError> {
     let volume = state.existing_volume(new.volume)?;
     let same_object = |old: &EncodingRecord| old.object_bytes == new.object_bytes;
-    exchange(state, &volume, new, same_object, now_ms)
+    let applied = exchange(state, &volume, new, same_object, now_ms)?;
+    if state.has_wrong_parity(new)? {
+        state.set_content_fault(new, None)?;
+    }
+    Ok(applied)
 }
 
 /// As [`replace_stripe`], for the writer. It has encoded the datafile again, so the object may have another size.
@@ -388,6 +392,7 @@ pub(super) fn replace_record<K: Kv>(
             .into());
         }
     }
+    state.set_content_fault(new, None)?;
     exchange(state, &volume, new, |_| true, now_ms)
 }
 
@@ -602,6 +607,7 @@ impl<K: Kv> State<K> {
         totals.bytes -= record.plain_bytes;
         self.put_volume_totals(record.volume, totals);
         self.forget_accepted_loss(record)?;
+        self.set_content_fault(record, None)?;
         self.count(record, false)?;
         self.delete(key(record.volume, record.datafile));
         self.changed_keys()

@@ -97,6 +97,8 @@ pub enum Table {
     AcceptedLoss = b'z',
     /// `backend, place in a ring -> DatafileSpan`: the datafiles of which a backend has last got shards.
     RecentStore = b'w',
+    /// `volume, datafile -> ContentFault`: damage that has got into a stripe before its hashes.
+    ContentFault = b'f',
 }
 
 /// A key under construction.

@@ -727,3 +727,39 @@ fn damaged_blocks_are_found_at_open() {
         }
     }
 }
+
+/// A record that had changed before it got its checksum stayed different from that of the other nodes, unnoticed.
+#[test]
+fn nodes_sum_the_same_state_in_any_batches_and_another_record_gives_another_sum() {
+    use futures::FutureExt as _;
+    let sum_of = |batch: usize, is_changed: bool| {
+        let dir = tempfile::tempdir().unwrap();
+        let machine = StateMachine::open(dir.path()).unwrap();
+        assert!(machine.next_compared_state().now_or_never().is_none());
+        if is_changed {
+            let row = (
+                RowKey::from_slice(&[Table::Record as u8; 25]),
+                Some(vec![1]),
+            );
+            let current = machine.shared.current.read();
+            current.kv.commit(Changes::from_iter([row]));
+        }
+        let at = |(index, minute): (u64, u64)| LogEntry {
+            log_id: log_id(index),
+            payload: EntryPayload::Normal(
+                Entry::internal(minute * 60_000, Command::AllowLastBackend).into(),
+            ),
+        };
+        let entries = Vec::from_iter((1..).zip([10, 70, 130, 140, 150]).map(at));
+        for batch in entries.chunks(batch) {
+            let (responses, _) = machine.apply(batch.to_vec()).unwrap();
+            assert_eq!(responses.len(), batch.len());
+        }
+        let state = machine.next_compared_state().now_or_never().unwrap();
+        state.sum().unwrap()
+    };
+    let sum = sum_of(1, false);
+    assert_eq!(sum.entry, (1, 3));
+    assert_eq!([sum_of(2, false), sum_of(5, false)], [sum; 2]);
+    assert_ne!(sum_of(5, true).sum, sum.sum);
+}

@@ -511,6 +511,20 @@ pub enum Mutation {
         /// At least one location.
         locations: Vec<LocationName>,
     },
+    /// Client: say what it has found in a stripe whose shards have their hashes. This replaces earlier reports.
+    #[doc(hidden)]
+    ReportContents {
+        /// The volume of the datafile.
+        volume: VolumeId,
+        /// The datafile that was read.
+        datafile: DatafileId,
+        /// The salt of the stripe. A report about a former stripe is ignored.
+        salt: qsfs_zstor::id::Salt,
+        /// A part of the object does not decrypt.
+        is_undecryptable: bool,
+        /// The parity does not fit the data shards.
+        has_wrong_parity: bool,
+    },
 }
 
 /// Result of a [`Mutation`] that was applied.

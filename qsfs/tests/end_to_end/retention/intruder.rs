@@ -148,6 +148,9 @@ impl Target {
                 volume, epoch, datafiles: self.records.iter().map(|one| one.datafile).collect(),
             };
             Mutation::ReportUnrecorded { .. } => Hits, Mutation::ReportUnrecorded { volume, epoch, datafiles: 0 };
+            Mutation::ReportContents { .. } => Hits, Mutation::ReportContents {
+                volume, datafile: record.datafile, salt: record.salt, is_undecryptable: false, has_wrong_parity: true,
+            };
             Mutation::AbandonStripes { .. } => Hits, Mutation::AbandonStripes {
                 volume, epoch, records: self.records.clone(),
             };

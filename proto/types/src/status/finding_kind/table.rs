@@ -168,7 +168,7 @@ findings! {
         name: "DATA_UNREADABLE",
         section: Data,
         meaning: "Some datafiles have too few good shards to be read completely. The text says whether disks are only \
-            away, or shards are damaged.",
+            away, shards are damaged, or the data was already damaged when it was stored.",
         advice: "Bring disks back. `qsfs fsck VOLUME` names the affected files. With `--repair --from SOURCE` it \
             repairs them from a mirror or an old disk, and with `--accept-loss` it saves what is left of them. If a \
             location is lost for good, `qsfs takeover --state safe` continues from the newest state that the others \
@@ -576,5 +576,14 @@ findings! {
         advice: "Test the memory of the machine that the text names, for example with Memtest86+, and replace a module \
             that fails. To end the finding early, delete the file `last-memory-error` in the directory of that \
             mount, agent or metadata node.",
+    }
+    MetadDiverged {
+        name: "METAD_DIVERGED",
+        section: Metadata,
+        meaning: "Metadata nodes have different records after the same changes. They compare them after each election, \
+            and about once an hour while the cluster changes. Faulty memory can cause that.",
+        advice: "Test the memory of the machines that the text names, and run `qsfs fsck` for each volume. If that \
+            finds no problem, the leader is right: remove each node that differs from it with `qsfs metad remove`, and \
+            join it again with an empty directory. Otherwise stop the leader, and check again.",
     }
 }
