@@ -46,6 +46,8 @@ pub const AVOID_FIRST: Duration = Duration::from_secs(2);
 pub const AVOID_MAX: Duration = Duration::from_secs(30);
 /// Time for which a full backend gets no new shards.
 pub const AVOID_FULL: Duration = Duration::from_secs(20);
+/// A backend that damages pieces of two uploads within this time is left out.
+const DAMAGE_REPEATS_WITHIN: Duration = Duration::from_secs(600);
 /// Timeout of connecting to a backend, in addition to a few round trips.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// A request times out if its backend sends and receives no byte for this long.
@@ -325,6 +327,8 @@ pub struct Backends {
     limited: Mutex<LimitedSpace>,
     failed: Mutex<BTreeMap<BackendId, Avoidance>>,
     full: Mutex<BTreeMap<BackendId, Instant>>,
+    /// When each backend has last refused a piece that did not have its hash.
+    damaged_pieces: Mutex<BTreeMap<BackendId, Instant>>,
     refreshed: tokio::sync::Mutex<Option<Instant>>,
     /// The confirmed index of metad's log before the last refresh.
     refreshed_index: Mutex<Option<u64>>,
@@ -355,6 +359,7 @@ impl Backends {
             limited: Mutex::default(),
             failed: Mutex::default(),
             full: Mutex::default(),
+            damaged_pieces: Mutex::default(),
             refreshed: tokio::sync::Mutex::new(None),
             refreshed_index: Mutex::new(None),
             sending: Arc::default(),
@@ -639,6 +644,17 @@ impl Backends {
         failed.insert(id, Avoidance { until, backoff });
         drop(failed);
         tracing::info!(backend = %id, ?wait, "backend does not answer: avoiding it for a while");
+    }
+
+    /// Notes that a backend has refused a piece that did not have its hash. If it has done that lately too, its agent
+    /// may damage every piece: the backend is avoided, and the result is true.
+    pub(crate) fn note_damaged_piece(&self, id: BackendId) -> bool {
+        let before = self.damaged_pieces.lock().insert(id, Instant::now());
+        let is_repeated = before.is_some_and(|at| at.elapsed() < DAMAGE_REPEATS_WITHIN);
+        if is_repeated {
+            self.note_failed(id);
+        }
+        is_repeated
     }
 
     /// Keeps new shards away from a full backend for `AVOID_FULL`.

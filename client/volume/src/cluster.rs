@@ -137,7 +137,7 @@ pub trait Cluster: Send + Sync + 'static {
     async fn heard_backends(&self) -> Result<Option<Vec<BackendId>>, MetadError> {
         Ok(None)
     }
-    /// Reads the next records from `first` on that cannot be read, and have a shard to rebuild.
+    /// Reads the next records from `first` on that do not decrypt, or that cannot be read and have a shard to rebuild.
     #[doc(hidden)]
     async fn lost_records(
         &self,
@@ -195,6 +195,12 @@ pub trait Cluster: Send + Sync + 'static {
     /// was. The time is known before the first answer of the restored cluster is returned.
     fn began_anew(&self) -> u64 {
         0
+    }
+
+    /// Whether this client may store nothing, for example because of its certificate.
+    #[doc(hidden)]
+    fn is_read_only(&self) -> bool {
+        false
     }
 
     /// Returns the main home, in a state that is at least as new as that of every earlier answer.
@@ -463,6 +469,10 @@ impl Cluster for MetadClient {
 
     fn began_anew(&self) -> u64 {
         Self::began_anew(self)
+    }
+
+    fn is_read_only(&self) -> bool {
+        Self::is_read_only(self)
     }
 
     async fn main_location(&self) -> Result<Option<LocationName>, MetadError> {

@@ -29,7 +29,7 @@ mod object;
 mod pieces;
 mod range;
 pub(crate) mod reach;
-mod report;
+pub(crate) mod report;
 pub(crate) mod salvage;
 mod schedule;
 pub(crate) mod search;

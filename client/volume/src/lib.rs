@@ -15,6 +15,7 @@ pub mod control;
 mod data_ranges;
 pub mod error;
 pub mod fetch;
+mod gather;
 #[doc(hidden)]
 pub mod internal;
 pub mod kit;

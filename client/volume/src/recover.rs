@@ -167,6 +167,9 @@ pub(crate) async fn recover_as(
     }
     adopt_committed(&from, &by_id)?;
     reset_foreign_namespace(&from, &by_id)?;
+    if from.began_anew {
+        taken_back::leave_out_damaged(&from)?;
+    }
     let unrecorded = drop_released(&from, &by_id)?;
     let start = match from.began_anew {
         true => taken_back::start(&from)?.max(head.recover_from),

@@ -43,7 +43,7 @@ pub mod synced_point;
 mod tests;
 mod unpushed;
 mod unreadable;
-mod unrecorded;
+pub(crate) mod unrecorded;
 pub(crate) mod usage;
 
 use crate::backlog::Backlog;

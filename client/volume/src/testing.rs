@@ -37,6 +37,8 @@ pub enum Trouble {
     Down,
     /// Refuses to store anything.
     Full,
+    /// Finds a wrong hash in every piece that it gets.
+    DamagesPieces,
     /// Does not answer until the fault ends.
     Hangs,
     /// Stops answering after this number of further values was stored.
@@ -605,7 +607,11 @@ impl FakeBackend {
         };
         match trouble {
             None => Ok(()),
-            Some(Trouble::Full) if !storing => Ok(()),
+            Some(Trouble::Full | Trouble::DamagesPieces) if !storing => Ok(()),
+            Some(Trouble::DamagesPieces) => Err(ClientError::Refused {
+                endpoint: endpoint.clone(),
+                text: "The piece was damaged in memory, and does not count as stored".to_owned(),
+            }),
             Some(Trouble::Full) => Err(ClientError::Full {
                 endpoint: endpoint.clone(),
             }),

@@ -312,10 +312,11 @@ impl LastCopies {
     /// Returns the datafiles that stay in doubt, because they need backends that the leader does not hear. After a
     /// power cut, a new leader still has the former verdicts.
     async fn ask_once(&self, ids: &[DatafileId]) -> Result<Vec<DatafileId>, MetadError> {
-        let (backends, heard, records) = tokio::try_join!(
+        let (backends, heard, records, lost) = tokio::try_join!(
             self.cluster.backends(),
             self.cluster.heard_backends(),
-            self.cluster.records(self.volume, ids)
+            self.cluster.records(self.volume, ids),
+            self.listed_as_lost(ids)
         )?;
         let mut certain = backends.clone();
         certain.retain(|backend| {
@@ -329,7 +330,7 @@ impl LastCopies {
         let mut without_record = BTreeSet::from_iter(ids.iter().copied());
         for record in records {
             without_record.remove(&record.datafile);
-            if !is_readable(&record, &backends) {
+            if !is_readable(&record, &backends) || lost.contains(&record.datafile) {
                 unreadable.insert(record.datafile);
             } else if !is_readable(&record, &certain) {
                 in_doubt.insert(record.datafile);
@@ -340,6 +341,20 @@ impl LastCopies {
         let answered = ids.iter().copied().filter(|id| !in_doubt.contains(id));
         self.note(&Vec::from_iter(answered), &unreadable, unrecorded);
         Ok(Vec::from_iter(in_doubt))
+    }
+
+    /// Returns at least those of the sorted datafiles that the leader lists as lost. Only that list has the ones that
+    /// do not decrypt.
+    async fn listed_as_lost(&self, ids: &[DatafileId]) -> Result<BTreeSet<DatafileId>, MetadError> {
+        let mut lost = BTreeSet::new();
+        while let Some(first) = ids.iter().find(|id| Some(*id) > lost.last()) {
+            let page = self.cluster.lost_records(self.volume, *first).await?;
+            if page.is_empty() {
+                break;
+            }
+            lost.extend(page.iter().map(|record| record.datafile));
+        }
+        Ok(lost)
     }
 
     /// Returns the datafiles whose missing records a recovery may have lost. If no file uses such a datafile, the cache

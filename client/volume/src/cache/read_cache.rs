@@ -21,6 +21,7 @@ use parking_lot::{Mutex, RwLock};
 use qsfs_disk::media::{Media, is_disk_full};
 use qsfs_zstor::id::{DatafileId, VolumeId};
 use segment::{BLOCKS, SegmentError, SegmentFile, Tag, blocks_of, index};
+use std::collections::BTreeSet;
 use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -398,6 +399,13 @@ impl ReadCache {
     /// The size of the segments in the index. Does not block.
     pub(crate) fn bytes(&self) -> u64 {
         self.index.lock().bytes
+    }
+
+    /// The datafiles of which the cache may have bytes. Does not block.
+    pub(crate) fn datafiles(&self) -> BTreeSet<DatafileId> {
+        let index = self.index.lock();
+        let keys = index.segments.keys().chain(&index.unread);
+        keys.map(|key| key.datafile).collect()
     }
 
     /// The size of the segments of one datafile. Does not block.

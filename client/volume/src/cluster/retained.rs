@@ -96,6 +96,18 @@ impl Cluster for RetainedCluster {
         self.client.backend_facts().await
     }
 
+    async fn lost_records(
+        &self,
+        volume: VolumeId,
+        first: DatafileId,
+    ) -> Result<Vec<EncodingRecord>, MetadError> {
+        Cluster::lost_records(&self.client, volume, first).await
+    }
+
+    fn is_read_only(&self) -> bool {
+        true
+    }
+
     async fn placement(&self, _: VolumeId, _: u64) -> Result<PlacementAnswer, MetadError> {
         Err(self.refusal())
     }
@@ -106,7 +118,9 @@ impl Cluster for RetainedCluster {
 
     async fn mutate(&self, mutation: Mutation, deadline: Duration) -> Result<Applied, MetadError> {
         match mutation {
-            Mutation::ReportShards { .. } => self.client.mutate_within(mutation, deadline).await,
+            Mutation::ReportShards { .. } | Mutation::ReportContents { .. } => {
+                self.client.mutate_within(mutation, deadline).await
+            }
             _ => Err(self.refusal()),
         }
     }

@@ -6,14 +6,16 @@
 use super::{Compaction, CompactionError};
 use crate::data_ranges::DataRanges;
 use crate::fetch::FetchError;
-use crate::fetch::salvage::SalvagedDatafile;
+use crate::fetch::salvage::{GivenCopy, SalvagedDatafile};
+use crate::gather::local::SavedObject;
+use crate::gather::saved_ranges;
 use parking_lot::Mutex;
 use qsfs_fs::namespace::copies::References;
 use qsfs_fs::namespace::{FileExtent, FileRange, FormerExtent, Owner, Time};
 use qsfs_zstor::id::{BackendId, DatafileId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{ControlFlow, Range};
-use std::path::PathBuf;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -40,8 +42,6 @@ pub(crate) struct LossEvidence {
     pub(crate) damaged: BTreeSet<DatafileId>,
     /// All other backends must answer.
     pub(crate) gone: BTreeSet<BackendId>,
-    /// Files with what mirrors and old disks have of some objects.
-    pub(crate) copies: BTreeMap<DatafileId, PathBuf>,
     /// The losses that wait for the next rescue.
     pub(crate) seen: Mutex<BTreeMap<DatafileId, Vec<Range<u64>>>>,
 }
@@ -103,6 +103,18 @@ pub(crate) struct RescueTotals {
     pub(crate) last_failure: Option<(DatafileId, RescueError)>,
 }
 
+fn given_copy(dir: Option<&Path>, datafile: DatafileId) -> std::io::Result<GivenCopy> {
+    let object = match dir.map(|dir| std::fs::read(dir.join(datafile.0.to_string()))) {
+        Some(Err(error)) if error.kind() == std::io::ErrorKind::NotFound => None,
+        read => read.transpose()?,
+    };
+    let ranges = dir.map(|dir| saved_ranges::load(dir, datafile));
+    Ok(GivenCopy {
+        object: SavedObject(object.unwrap_or_default()),
+        ranges: ranges.transpose()?,
+    })
+}
+
 const fn stored(extent: &FileExtent) -> Range<u64> {
     extent.offset..extent.offset + extent.bytes
 }
@@ -127,11 +139,12 @@ impl Compaction {
         *self.lost.lock() = datafiles;
     }
 
-    /// Rescues each of the datafiles once, and confirms which are unused then. Blocking.
+    /// Rescues each of the datafiles once, and confirms which are unused then. `copies` is a directory with what
+    /// mirrors and old disks have of them. Blocking.
     pub(crate) fn rescue(
         &self,
         mut datafiles: BTreeSet<DatafileId>,
-        hit: &HitExtents,
+        (hit, copies): (&HitExtents, Option<&Path>),
         cancelled: &CancellationToken,
     ) -> Result<RescueTotals, CompactionError> {
         let _running = self.running.lock();
@@ -140,7 +153,7 @@ impl Compaction {
         while !datafiles.is_empty() {
             for (datafile, uses) in self.uses_of(&datafiles, cancelled)? {
                 datafiles.remove(&datafile);
-                match self.rescue_one(datafile, uses, hit, cancelled) {
+                match self.rescue_one(datafile, uses, (hit, copies), cancelled) {
                     Ok(lost_bytes) => totals.lost_bytes += lost_bytes,
                     Err(error @ RescueError::Unconfirmed) => {
                         totals.last_failure = Some((datafile, error))
@@ -198,7 +211,7 @@ impl Compaction {
         &self,
         datafile: DatafileId,
         mut uses: ExtentUses,
-        hit: &HitExtents,
+        (hit, copies): (&HitExtents, Option<&Path>),
         cancelled: &CancellationToken,
     ) -> Result<u64, RescueError> {
         if uses.is_empty() {
@@ -219,13 +232,7 @@ impl Compaction {
             HitExtents::Keep => None,
             HitExtents::MarkLost(evidence) => Some(evidence),
         };
-        let copy = evidence
-            .and_then(|evidence| evidence.copies.get(&datafile))
-            .map(std::fs::read);
-        let copy = copy
-            .transpose()
-            .map_err(RescueError::Copy)?
-            .unwrap_or_default();
+        let copy = given_copy(copies, datafile).map_err(RescueError::Copy)?;
         let salvaging = self
             .volume_store
             .fetcher()
@@ -299,7 +306,6 @@ mod tests {
         let evidence = LossEvidence {
             damaged: [DatafileId(1)].into(),
             gone: BTreeSet::new(),
-            copies: BTreeMap::new(),
             seen: Mutex::default(),
         };
         let confirms = |datafile, lost_bytes| {

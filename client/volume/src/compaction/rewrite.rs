@@ -291,8 +291,13 @@ impl Compaction {
             }
             let sum = sum_of_source(&copy);
             if let Some(salvaged) = rewrite.salvaged {
-                let data = salvaged.read(&(copy.offset..copy.offset + copy.bytes));
-                sources.extend(data.map(|data| (copy, sum, Some(SourceBytes::new(data)))));
+                let range = copy.offset..copy.offset + copy.bytes;
+                let source = salvaged.read(&range).map(SourceBytes::new);
+                if !salvaged.is_unchanged(&range) {
+                    memory_errors::note(&CHANGED_COPY);
+                    return Err(changed_copy(copy.datafile).into());
+                }
+                sources.extend(source.map(|source| (copy, sum, Some(source))));
             } else if is_in_order {
                 sources.push((copy, sum, None));
             } else if let Some(mut source) = self.read(copy.datafile, copy.offset, copy.bytes) {

@@ -171,7 +171,8 @@ impl Fetcher {
     /// The first attempt checks the hashes of whole pieces, so that damage is found, reported and read around. If it
     /// fails too, either the key is wrong, or someone without the key has forged a piece. That piece may contain the
     /// range, or may have been used to reconstruct it. So the range is then read only from the shards that contain it,
-    /// and at last reconstructed only from the other shards. With a wrong key, all attempts fail.
+    /// and at last reconstructed only from the other shards. With a wrong key, all attempts fail. If the
+    /// header has opened and they still do, the chunk was damaged before it was stored, which is reported.
     pub(super) async fn read_around_forgery<T, F: Future<Output = Result<T, FetchError>>>(
         &self,
         object: &Arc<Object>,
@@ -182,16 +183,28 @@ impl Fetcher {
         let (direct, others): (Vec<usize>, Vec<usize>) = (0..object.record().shards.len())
             .partition(|shard| pieces_of(object, range.clone()).any(|piece| piece.shard == *shard));
         self.pieces.check_hashes_from_now_on();
+        let mut is_undecryptable = false;
         for without in [Vec::new(), others, direct] {
             let read = self.try_range(object, range.clone(), class, Transfer::Pieces, &without);
             let Ok(parts) = read.await else { continue };
             match open(parts).await {
                 Ok(opened) => return Some(opened),
-                Err(error @ FetchError::Chunk(_)) if without.is_empty() => tracing::error!(
-                    datafile = %object.record().datafile, %error,
-                    "a chunk does not authenticate; reading it from other shards"
-                ),
+                Err(error @ FetchError::Chunk(_)) if without.is_empty() => {
+                    tracing::error!(
+                        datafile = %object.record().datafile, %error,
+                        "a chunk does not authenticate; reading it from other shards"
+                    );
+                    is_undecryptable = true;
+                }
                 Err(_) => {}
+            }
+        }
+        if is_undecryptable {
+            self.reporter.report_undecryptable(object.record());
+            // The other chunks of its group are then read one by one.
+            for piece in pieces_of(object, range) {
+                self.damaged_rows.note_corrupt(object, piece.piece);
+                self.damaged_rows.note_too_few(object, piece.piece);
             }
         }
         None

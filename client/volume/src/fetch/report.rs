@@ -1,4 +1,4 @@
-//! Reports missing and corrupt shards to metad in the background.
+//! Reports missing and corrupt shards, and objects that do not decrypt, to metad in the background.
 
 use super::{FetchError, Fetcher, Object};
 use crate::cluster::Cluster;
@@ -6,6 +6,7 @@ use qsfs_proto::api::{MetadError, Mutation, ShardReport};
 use qsfs_zstor::id::{BackendId, DatafileId};
 use qsfs_zstor::record::{EncodingRecord, ShardState};
 use std::collections::HashMap;
+use std::collections::hash_map::Entry;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -22,14 +23,28 @@ const DEADLINE: Duration = Duration::from_secs(10);
 #[derive(Debug)]
 pub(super) struct Reporter {
     reports: mpsc::Sender<ShardReport>,
+    undecryptable: mpsc::Sender<EncodingRecord>,
 }
 
 impl Reporter {
     /// Starts the task; it ends when the reporter is dropped.
     pub(super) fn start(cluster: Arc<dyn Cluster>) -> Self {
         let (reports, inbox) = mpsc::channel(REPORTS_MAX);
-        tokio::spawn(run(cluster, inbox));
-        Self { reports }
+        let (undecryptable, records) = mpsc::channel(REPORTS_MAX);
+        let both = futures::future::join(
+            run(Arc::clone(&cluster), inbox),
+            report_records(cluster, records),
+        );
+        tokio::spawn(both);
+        Self {
+            reports,
+            undecryptable,
+        }
+    }
+
+    /// Queues a report that a chunk does not decrypt from any shards. Drops the report if the queue is full.
+    pub(super) fn report_undecryptable(&self, record: &EncodingRecord) {
+        let _ = self.undecryptable.try_send(record.clone());
     }
 
     /// Queues a report to metad that a shard is missing or corrupt. Drops the report if the queue is full.
@@ -75,6 +90,57 @@ impl Fetcher {
             Err(_) => {}
         }
     }
+}
+
+async fn report_records(cluster: Arc<dyn Cluster>, mut inbox: mpsc::Receiver<EncodingRecord>) {
+    let mut reported: HashMap<DatafileId, Instant> = HashMap::new();
+    while let Some(record) = inbox.recv().await {
+        reported.retain(|_, at| at.elapsed() < AGAIN_AFTER);
+        if let Entry::Vacant(entry) = reported.entry(record.datafile) {
+            entry.insert(Instant::now());
+            report_contents(cluster.as_ref(), &record, ContentFaults::UNDECRYPTABLE).await;
+        }
+    }
+}
+
+/// What a reader with the key has found in a stripe whose shards have their hashes.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct ContentFaults {
+    /// A part of the object does not decrypt.
+    pub is_undecryptable: bool,
+    /// The parity does not fit the data shards.
+    pub has_wrong_parity: bool,
+}
+
+impl ContentFaults {
+    const UNDECRYPTABLE: Self = Self {
+        is_undecryptable: true,
+        has_wrong_parity: false,
+    };
+}
+
+/// Tells metad what a stripe has. Returns false if it refuses, as it does for a read-only certificate and while a node
+/// has an earlier version.
+pub async fn report_contents(
+    cluster: &dyn Cluster,
+    record: &EncodingRecord,
+    faults: ContentFaults,
+) -> bool {
+    let report = Mutation::ReportContents {
+        volume: record.volume,
+        datafile: record.datafile,
+        salt: record.salt,
+        is_undecryptable: faults.is_undecryptable,
+        has_wrong_parity: faults.has_wrong_parity,
+    };
+    let warn = |error: &MetadError| {
+        tracing::warn!(
+            datafile = %record.datafile, %error,
+            "cannot tell metad what a datafile contains; run `qsfs fsck --read-data` as an admin"
+        );
+    };
+    let sent = cluster.mutate(report, DEADLINE).await;
+    sent.inspect_err(warn).is_ok()
 }
 
 async fn run(cluster: Arc<dyn Cluster>, mut inbox: mpsc::Receiver<ShardReport>) {

@@ -135,7 +135,7 @@ impl VolumeImport {
         for _ in 1..ATTEMPTS_MAX {
             match upload.run(route).await {
                 Ok(stored) => return Ok(stored.record),
-                // The spool is the only copy in memory, so the recovery must read the mirror again.
+                // The spool is the only copy in memory, so the caller must read the mirror again.
                 Err(error) if error.note_memory_error() => return Err(error),
                 Err(error) => tracing::warn!(%error, "cannot store a datafile; trying again"),
             }

@@ -3,11 +3,14 @@
 //! The client changes no record. It stores the pieces and offers the shard, and the agent records it if it has the hash
 //! of the record. After a crash, the next attempt repeats the same pieces, or scrubs delete them as orphans.
 
-use super::reproduce::ReproducedStripe;
+use super::reproduce::{ReproducedStripe, Unreproducible};
 use super::transfer::{PLACEMENTS_MAX, TransferContext, TransferError};
 use crate::backends::Backends;
 use crate::cluster::Cluster;
-use crate::store::catalog::LocalFile;
+use crate::fetch::Fetcher;
+use crate::gather::cluster::ClusterPieces;
+use crate::gather::local::local_sources;
+use crate::gather::{Gatherer, ObjectSource};
 use futures::stream::{self, StreamExt, TryStreamExt};
 use qsfs_link::Class;
 use qsfs_proto::api::MetadError;
@@ -17,7 +20,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use tokio::task::spawn_blocking;
+use tokio::task::{block_in_place, spawn_blocking};
 
 const PIECES_AT_ONCE: usize = 4;
 /// How long an agent may take to record an offered shard, and the time between two looks at the record.
@@ -33,6 +36,9 @@ pub enum StoreAgainError {
          re-encoded and their first piece is lost"
     )]
     OtherBytes,
+    /// The sources together lack a part.
+    #[error("neither this machine nor the backends have all of it")]
+    Incomplete,
     /// No agent could verify a shard.
     #[error(
         "a recovery has not found the hashes of its lost shards; write its files anew from a copy"
@@ -52,23 +58,43 @@ pub enum StoreAgainError {
     Metad(#[from] MetadError),
 }
 
-/// Stores a datafile again from its local copy. See [`LostShards::store`].
+impl StoreAgainError {
+    /// Whether only a copy to another datafile can help.
+    pub(crate) const fn needs_copy(&self) -> bool {
+        matches!(
+            self,
+            Self::OtherBytes | Self::Incomplete | Self::UnknownHashes
+        )
+    }
+}
+
+/// Stores a datafile again from what this machine and the backends have of it. See [`LostShards::store`].
 pub(crate) async fn store_again(
     context: &TransferContext,
+    fetcher: &Fetcher,
     record: EncodingRecord,
-    file: Arc<LocalFile>,
 ) -> Result<(), StoreAgainError> {
-    let shards = LostShards {
-        cluster: Arc::clone(&context.cluster),
-        backends: Arc::clone(&context.backends),
-    };
-    if shards.can_store(&record).await? {
-        let stripe = ReproducedStripe::of(context, &record, file).await?;
-        shards
-            .store(record, stripe.ok_or(StoreAgainError::OtherBytes)?)
-            .await?;
+    let shards = LostShards::of(context);
+    if !shards.can_store(&record).await? {
+        return Ok(());
     }
-    Ok(())
+    let (store, id) = (&context.store, record.datafile);
+    // After a large loss, every mount would otherwise download the rest of all datafiles in vain.
+    let may_be_whole = store.catalog().get(id).is_some() || shards.may_have_remains(&record);
+    let mut remains =
+        ClusterPieces::source(&context.backends, &record).map_err(TransferError::from)?;
+    let objects = may_be_whole.then_some(&mut remains as &mut dyn ObjectSource);
+    let mut gatherer =
+        Gatherer::new(Vec::from_iter(objects)).with_plaintext(block_in_place(|| {
+            local_sources(store, fetcher.read_cache(), id)
+        }));
+    let stripe = ReproducedStripe::of(context, &record, &mut gatherer).await?;
+    drop(gatherer);
+    match stripe {
+        Ok(stripe) => shards.store(record, stripe).await,
+        Err(Unreproducible::Incomplete) => Err(StoreAgainError::Incomplete),
+        Err(Unreproducible::OtherHashes) => Err(StoreAgainError::OtherBytes),
+    }
 }
 
 /// The connections through which lost shards are stored again.
@@ -80,6 +106,13 @@ pub struct LostShards {
 }
 
 impl LostShards {
+    pub(crate) fn of(context: &TransferContext) -> Self {
+        Self {
+            cluster: Arc::clone(&context.cluster),
+            backends: Arc::clone(&context.backends),
+        }
+    }
+
     /// Reads a record, also one that only a retained state needs.
     pub async fn record(
         &self,
@@ -98,6 +131,14 @@ impl LostShards {
             shard.state == ShardState::Stored && self.backends.living_site(shard.backend).is_some()
         };
         record.shards.iter().filter(is_readable).count() >= record.geometry.data()
+    }
+
+    /// Whether enough shards are at least damaged, so that their remains may give all chunks.
+    pub fn may_have_remains(&self, record: &EncodingRecord) -> bool {
+        let may_have_pieces = |shard: &&Shard| {
+            shard.state != ShardState::Missing && self.backends.living_site(shard.backend).is_some()
+        };
+        record.shards.iter().filter(may_have_pieces).count() >= record.geometry.data()
     }
 
     /// Whether a shard is needed and has a place. Ask this first, so that nothing is read or encoded in vain.

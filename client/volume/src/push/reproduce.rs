@@ -1,20 +1,31 @@
-//! Makes the very shards of a record again, from the local copy of its datafile or from a copy of its object.
+//! Makes the very shards of a record again, from whatever the sources have of its datafile.
 //!
 //! Encoding is deterministic for one key and salt. But another version of the compressor may give other bytes, and two
 //! ciphertexts under one nonce would break the cipher. So no piece leaves this module unless `k` shards have the hashes
 //! of the record.
 
-use super::encode::encode_paced;
+use super::encode::EncodeError;
 use super::spool::Spool;
 use super::transfer::{TransferContext, TransferError};
-use crate::store::catalog::LocalFile;
+use crate::fetch::GROUP_BYTES;
+use crate::gather::{Gatherer, ObjectVersion, has_contents_of, is_object_of};
 use qsfs_link::Class;
 use qsfs_zstor::codec::{
-    EncodedPiece, ObjectHeader, ObjectIds, ShardHashes, Stripe, StripeEncoder,
+    ChunkSealer, EncodedPiece, ObjectHeader, ObjectIds, ShardHashes, Stripe, StripeEncoder,
 };
+use qsfs_zstor::key::VolumeKey;
 use qsfs_zstor::piece::PIECE_HEADER_BYTES;
 use qsfs_zstor::record::EncodingRecord;
-use std::sync::Arc;
+use tokio::task::block_in_place;
+
+const PART_BYTES: usize = super::encode::DATA_CHUNK_BYTES as usize;
+
+/// Why the sources do not give the shards of a record.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Unreproducible {
+    Incomplete,
+    OtherHashes,
+}
 
 /// An object whose shards have the hashes of its record.
 pub struct ReproducedStripe {
@@ -32,35 +43,55 @@ impl ReproducedStripe {
         Ok(made.has_hashes_of(record)?.then_some(made))
     }
 
-    /// Returns `None` if no generation of the key gives the shards of the record.
+    /// Encrypts the plaintext of the sources again. If that is not enough, it only fills the gaps of the stored object.
     pub(super) async fn of(
         context: &TransferContext,
         record: &EncodingRecord,
-        file: Arc<LocalFile>,
-    ) -> Result<Option<Self>, TransferError> {
+        gatherer: &mut Gatherer<'_>,
+    ) -> Result<Result<Self, Unreproducible>, TransferError> {
         let stripe = Stripe::of(record)?;
+        let key = context.key.lock().for_earlier_states();
+        let store = &context.store;
+        let new_spool = || {
+            Spool::new(store.media(), &store.dir().spool(), record.object_bytes)
+                .map_err(TransferError::Spool)
+        };
         let mut all_ids = Vec::from_iter(stored_ids(context, record, &stripe).await);
         all_ids.push(*stripe.ids());
         all_ids.dedup();
-        let record = record.clone();
-        let store = Arc::clone(&context.store);
-        let key = context.key.lock().clone();
-        let reproduce = move || {
-            for key in key.generations().rev() {
-                for ids in &all_ids {
-                    let object = encode_paced(&store, &file, &key, ids, &|| false)?;
-                    // The size depends neither on the key nor on the salt.
-                    if object.header.object_bytes() != record.object_bytes {
-                        return Ok(None);
+        let mut failure = Unreproducible::OtherHashes;
+        'keys: for key in Vec::from_iter(key.generations().rev()) {
+            for ids in &all_ids {
+                let spool = new_spool()?;
+                match block_in_place(|| encrypt(gatherer, record, (&key, ids), &spool))? {
+                    // Neither the size nor a gap depends on the key or the salt.
+                    Err(why) => {
+                        failure = why;
+                        break 'keys;
                     }
-                    if let Some(made) = Self::of_object(&record, object.spool)? {
-                        return Ok(Some(made));
+                    Ok(()) => {
+                        if let Some(made) = block_in_place(|| Self::of_object(record, spool))? {
+                            return Ok(Ok(made));
+                        }
                     }
                 }
             }
-            Ok(None)
+        }
+        let is_wanted = |header: &ObjectHeader| {
+            is_object_of(header, record) || has_contents_of(header, record.volume, record.datafile)
         };
-        tokio::task::spawn_blocking(reproduce).await?
+        let mut versions = gatherer.find_versions(&key, is_wanted).await;
+        versions.retain(|version| version.header.object_bytes() == record.object_bytes);
+        for version in versions {
+            let spool = new_spool()?;
+            if fill_gaps(gatherer, &version, &spool).await? {
+                match block_in_place(|| Self::of_object(record, spool))? {
+                    Some(made) => return Ok(Ok(made)),
+                    None => failure = Unreproducible::OtherHashes,
+                }
+            }
+        }
+        Ok(Err(failure))
     }
 
     pub(super) fn rows(&self) -> u32 {
@@ -87,6 +118,71 @@ impl ReproducedStripe {
         let equal = shards.filter(|(index, shard)| hashes.shard(*index) == Some(shard.hash));
         Ok(equal.count() >= record.geometry.data())
     }
+}
+
+/// Writes the object that these ids give to `spool`, as a push does. Blocking.
+fn encrypt(
+    gatherer: &Gatherer<'_>,
+    record: &EncodingRecord,
+    (key, ids): (&VolumeKey, &ObjectIds),
+    spool: &Spool,
+) -> Result<Result<(), Unreproducible>, TransferError> {
+    let (chunk_bytes, plain_bytes) = (record.chunk_bytes, record.plain_bytes);
+    let chunks = ObjectHeader::chunks_of(plain_bytes, chunk_bytes).map_err(EncodeError::from)?;
+    let sealer = ChunkSealer::new(key, ids, chunk_bytes);
+    let group_chunks = (GROUP_BYTES / chunk_bytes).max(1);
+    let mut end = ObjectHeader::encoded_len(chunks) as u64;
+    let (mut plain, mut cipher, mut entries) = (Vec::new(), Vec::new(), Vec::new());
+    for first in (0..chunks).step_by(group_chunks as usize) {
+        let offset = u64::from(first) * u64::from(chunk_bytes);
+        let bytes = (plain_bytes - offset).min((group_chunks * chunk_bytes).into());
+        plain.resize(usize::try_from(bytes).unwrap_or(usize::MAX), 0);
+        // Each part may be in another source.
+        let mut parts = (offset..)
+            .step_by(PART_BYTES)
+            .zip(plain.chunks_mut(PART_BYTES));
+        if !parts.all(|(offset, part)| gatherer.read_plaintext(offset, part)) {
+            return Ok(Err(Unreproducible::Incomplete));
+        }
+        let sealed = sealer.seal_run(first, &plain, &mut cipher);
+        entries.extend(sealed.map_err(EncodeError::from)?);
+        spool.write_at(&cipher, end).map_err(TransferError::Spool)?;
+        end += cipher.len() as u64;
+    }
+    if end != record.object_bytes {
+        return Ok(Err(Unreproducible::OtherHashes));
+    }
+    let header = ObjectHeader::new(*ids, chunk_bytes, plain_bytes, entries);
+    let header = header.map_err(EncodeError::from)?.encode(key);
+    spool.write_at(&header, 0).map_err(TransferError::Spool)?;
+    Ok(Ok(()))
+}
+
+/// Writes a stored object to `spool`, and encrypts its lost chunks again. Returns false at the first chunk that no
+/// source has.
+async fn fill_gaps(
+    gatherer: &mut Gatherer<'_>,
+    version: &ObjectVersion,
+    spool: &Spool,
+) -> Result<bool, TransferError> {
+    let header = &version.header;
+    let sealer = ChunkSealer::new(&version.key, header.ids(), header.chunk_bytes());
+    let write = |bytes: &[u8], offset| spool.write_at(bytes, offset).map_err(TransferError::Spool);
+    write(&header.encode(&version.key), 0)?;
+    for chunk in 0..header.chunks() {
+        let mut cipher = gatherer.chunk(version, chunk).await;
+        if cipher.is_none() {
+            let mut plain = vec![0; header.plain_bytes_of(chunk)];
+            let offset = u64::from(chunk) * u64::from(header.chunk_bytes());
+            let read = gatherer.read(offset, &mut plain).await;
+            cipher = read.and_then(|_| sealer.seal_again(chunk, header.entry(chunk), &plain));
+        }
+        let Some(cipher) = cipher else {
+            return Ok(false);
+        };
+        write(&cipher, header.object_range(chunk..chunk + 1).start)?;
+    }
+    Ok(true)
 }
 
 /// Reads the ids from the header of the stored object, which alone has the cipher's salt after a re-encoding.

@@ -73,6 +73,12 @@ impl From<MemoryError> for TransferError {
 }
 
 impl TransferError {
+    /// Whether bytes have changed in memory, so that another attempt may succeed.
+    #[doc(hidden)]
+    pub const fn is_memory_error(&self) -> bool {
+        matches!(self, Self::Encode(EncodeError::Memory(_)))
+    }
+
     /// Reports the error if bytes have changed in memory, and returns whether they have.
     pub(super) fn note_memory_error(&self) -> bool {
         let Self::Encode(EncodeError::Memory(error)) = self else {

@@ -566,7 +566,17 @@ impl Attempt<'_> {
         drop(rows);
         let failed = pass.failed.into_inner();
         // The backend keeps the damaged piece under its key, so only an upload with another salt can use that backend.
-        match failed.values().any(ClientError::is_damaged_in_memory) {
+        let mut is_worth_repeating = false;
+        for (shard, _) in failed
+            .iter()
+            .filter(|(_, error)| error.is_damaged_in_memory())
+        {
+            match self.route.backends.note_damaged_piece(backends[*shard]) {
+                true => drop(self.upload.progress.lock().silent.insert(backends[*shard])),
+                false => is_worth_repeating = true,
+            }
+        }
+        match is_worth_repeating {
             true => Err(MemoryError::Piece.into()),
             false => Ok(failed),
         }

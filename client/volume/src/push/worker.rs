@@ -9,6 +9,7 @@ use super::transfer::{StoredStripe, TransferContext, TransferError, transfer_or_
 use super::{COMMIT_DEADLINE, PushCommand, PushStatus, TRANSFERS_MAX, release, unfinished};
 use qsfs_proto::api::{Head, MetadError, Mutation};
 use qsfs_proto::clock::millis;
+use qsfs_zstor::codec::MemoryError;
 use qsfs_zstor::id::{DatafileId, Salt, Stream};
 use qsfs_zstor::record::EncodingRecord;
 use std::collections::{BTreeMap, BTreeSet};
@@ -53,6 +54,8 @@ enum PushFailure {
 /// A stored stripe that is to be committed.
 struct StoredDatafile {
     stripe: StoredStripe,
+    /// A second copy of the record, which may wait for hours.
+    twin: Box<EncodingRecord>,
     /// The tracing span `push` of the datafile, which ends with the commit.
     span: Span,
 }
@@ -407,7 +410,11 @@ impl PushWorker {
                 tracing::warn!(%why, "push failed; it is retried");
             }
             let span = Span::current();
-            let stored = result.map(|stripe| StoredDatafile { stripe, span });
+            let stored = result.map(|stripe| StoredDatafile {
+                twin: Box::new(stripe.record.clone()),
+                stripe,
+                span,
+            });
             let _ = done.send(Done::Transferred(id, stored)).await;
         };
         tokio::spawn(push.instrument(span));
@@ -418,9 +425,11 @@ impl PushWorker {
         let epoch = self.context.epoch.get();
         let span = tracing::info_span!("commit", %volume, datafiles = ?batch, %epoch);
         let mut records = Vec::new();
+        let mut is_unchanged = true;
         for stored in batch.iter().filter_map(|id| self.stored.get(id)) {
             span.follows_from(&stored.span);
             records.push(stored.stripe.record.clone());
+            is_unchanged &= records.last() == Some(&*stored.twin);
         }
         let mutation = Mutation::CommitDatafiles {
             volume,
@@ -432,7 +441,14 @@ impl PushWorker {
         let done = self.done.clone();
         let restores = self.restores;
         let commit = async move {
-            let result = cluster.mutate(mutation, COMMIT_DEADLINE).await.map(|_| ());
+            let result = match is_unchanged {
+                true => cluster.mutate(mutation, COMMIT_DEADLINE).await.map(|_| ()),
+                // After a refusal, the datafiles are stored anew.
+                false => {
+                    qsfs_disk::memory_errors::note(&MemoryError::Hashes);
+                    Err(MetadError::Invalid(MemoryError::Hashes.to_string()))
+                }
+            };
             let _ = done.send(Done::Committed(restores, batch, result)).await;
         };
         tokio::spawn(commit.instrument(span));
@@ -457,7 +473,7 @@ impl PushWorker {
             self.errors.remove(id);
             self.meter.forget(*id);
             self.former_salts.remove(id);
-            let Some(StoredDatafile { stripe, span }) = self.stored.remove(id) else {
+            let Some(StoredDatafile { stripe, span, .. }) = self.stored.remove(id) else {
                 continue;
             };
             if stripe.full_policy {

@@ -3,8 +3,11 @@
 use super::replay::{MetaDatafile, checkpoint_in};
 use super::{RecoverFrom, state_file};
 use crate::error::MountError;
+use crate::store::handles::LocalReadError;
+use crate::store::ids::is_unique;
 use crate::store::layout::{DatafileName, Stage, StateDir};
 use crate::store::open::local_names;
+use crate::store::unrecorded::verify_whole;
 use qsfs_disk::media::Media;
 use qsfs_zstor::id::{DatafileId, Epoch, Stream};
 use qsfs_zstor::record::EncodingRecord;
@@ -48,6 +51,28 @@ pub fn take_back(
             .map_err(|source| state_file("sync directory", &datafiles, &source))?;
     }
     Ok(count)
+}
+
+/// Marks the damaged ones of those datafiles as pushed again that the committed journals use. They would hold up all
+/// pushes, whereas a rescue saves their intact files. Blocking.
+pub(super) fn leave_out_damaged(from: &RecoverFrom) -> Result<(), MountError> {
+    for name in local_names(&from.media, &from.dir)? {
+        let path = from.dir.datafile(name);
+        if (name.stream, name.stage) == (Stream::Data, Stage::Sealed)
+            && is_unique(name.id)
+            && name.id < from.volume.head.datafile
+            && matches!(
+                verify_whole(&from.media, &path),
+                Err(LocalReadError::Damaged { .. })
+            )
+        {
+            let stage = Stage::Pushed;
+            from.media
+                .rename(&path, &from.dir.datafile(DatafileName { stage, ..name }))
+                .map_err(|source| state_file("rename", &path, &source))?;
+        }
+    }
+    Ok(())
 }
 
 /// Returns the newest complete checkpoint that is not pushed, or 0 if there is none. Older journals are not needed, and

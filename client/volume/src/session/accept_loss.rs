@@ -12,14 +12,14 @@ use crate::compaction::CompactionError;
 use crate::compaction::rescue::{HitExtents, LossEvidence};
 use crate::control::Progress;
 use crate::push::COMMIT_DEADLINE;
-use crate::push::lost_shards::store_again;
+use crate::push::lost_shards::{LostShards, store_again};
 use crate::push::policy::can_meet_policy;
 use qsfs_proto::ErrorKind;
 use qsfs_proto::api::{Backend, Intent, MetadError, Mutation, Verdict};
 use qsfs_zstor::id::{BackendId, DatafileId, Stream};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -46,6 +46,9 @@ pub struct LossConsent {
     pub gone: Vec<u64>,
     /// A directory with what mirrors and old disks have of these datafiles. Each object is named after its id.
     pub copies: Option<PathBuf>,
+    /// If there are any, the writer only copies the intact files out of these datafiles, and gives nothing up.
+    #[serde(default)]
+    pub to_rescue: Vec<u64>,
 }
 
 /// What accepting a loss has done.
@@ -135,17 +138,6 @@ pub fn gone_backends(
     backends.iter().filter_map(judge).collect()
 }
 
-fn list_copies(dir: &Path) -> std::io::Result<BTreeMap<DatafileId, PathBuf>> {
-    let mut copies = BTreeMap::new();
-    for entry in dir.read_dir()? {
-        let entry = entry?;
-        if let Ok(id) = entry.file_name().to_string_lossy().parse() {
-            copies.insert(DatafileId(id), entry.path());
-        }
-    }
-    Ok(copies)
-}
-
 impl Session {
     /// Saves what is left of all unreadable datafiles, and gives up the rest of those that `consent` names.
     #[doc(hidden)]
@@ -155,11 +147,13 @@ impl Session {
         progress: &(dyn Fn(Progress) + Send + Sync),
     ) -> Result<AcceptedLoss, AcceptLossError> {
         let context = &self.context;
-        let gone = gone_backends(&context.cluster.backends().await?, &consent.gone)?;
-        let mut copies = BTreeMap::new();
+        let gone = match consent.to_rescue.is_empty() {
+            true => gone_backends(&context.cluster.backends().await?, &consent.gone)?,
+            false => BTreeSet::new(),
+        };
         if let Some(dir) = &consent.copies {
-            copies =
-                list_copies(dir).map_err(|error| AcceptLossError::Copies(dir.clone(), error))?;
+            let listed = dir.read_dir();
+            listed.map_err(|error| AcceptLossError::Copies(dir.clone(), error))?;
         }
         context.backends.refresh(Duration::ZERO).await?;
         self.sync_within(PUSH_LIMIT, true, progress).await?;
@@ -179,13 +173,16 @@ impl Session {
             }
         };
         let accepting = async {
+            if !consent.to_rescue.is_empty() {
+                return self.rescue_only(consent).await;
+            }
             self.store_local_copies().await?;
             let mut lost = LostDatafiles::list(context).await?.all;
             let Some(damaged) = &consent.damaged else {
                 let mut journals = self.present(Vec::from_iter(lost)).await?;
                 journals.retain(|_, stream| *stream == Stream::Meta);
                 return self
-                    .release_lost(journals.into_keys().collect(), HitExtents::Keep)
+                    .release_lost(journals.into_keys().collect(), HitExtents::Keep, None)
                     .await;
             };
             let damaged = BTreeSet::from_iter(damaged.iter().copied().map(DatafileId));
@@ -193,10 +190,10 @@ impl Session {
             let hit = HitExtents::MarkLost(Arc::new(LossEvidence {
                 damaged,
                 gone,
-                copies,
                 seen: Default::default(),
             }));
-            let accepted = self.release_lost(Vec::from_iter(lost), hit).await?;
+            let copies = consent.copies.clone();
+            let accepted = self.release_lost(Vec::from_iter(lost), hit, copies).await?;
             UnrecordedReporter::default()
                 .report(context, &self.mount)
                 .await?;
@@ -212,17 +209,41 @@ impl Session {
         }
     }
 
-    /// Heals the datafiles that are local, because a rescue would leave them damaged in retained states.
+    /// Copies the files that the given sources complete to new datafiles, and pushes them.
+    async fn rescue_only(&self, consent: &LossConsent) -> Result<AcceptedLoss, AcceptLossError> {
+        if !can_meet_policy(&self.context) {
+            return Err(AcceptLossError::BelowPolicy);
+        }
+        let datafiles = consent.to_rescue.iter().copied().map(DatafileId).collect();
+        let copies = consent.copies.clone();
+        let totals = rescue(&self.mount, datafiles, HitExtents::Keep, copies).await?;
+        self.sync_within(PUSH_LIMIT, true, &|_| {}).await?;
+        // The datafiles that have become unused are released after that commit.
+        tokio::time::sleep(RELEASE_WAIT).await;
+        UnrecordedReporter::default()
+            .report(&self.context, &self.mount)
+            .await?;
+        match totals.last_failure {
+            Some((datafile, error)) => Err(AcceptLossError::Unfinished {
+                datafiles: consent.to_rescue.len(),
+                reason: format!("datafile {datafile}: {error}"),
+            }),
+            None => Ok(AcceptedLoss {
+                saved_bytes: totals.saved_bytes,
+                ..AcceptedLoss::default()
+            }),
+        }
+    }
+
+    /// Heals the datafiles that this machine can complete, because a rescue leaves them damaged in retained states.
     async fn store_local_copies(&self) -> Result<(), MetadError> {
         let context = &self.context;
         for datafile in LostDatafiles::list(context).await?.all {
-            if let Some(file) = self.local().catalog().get(datafile)
-                && let Some(record) = context
-                    .cluster
-                    .records(context.volume, &[datafile])
-                    .await?
-                    .pop()
-                && let Err(error) = store_again(context, record, file).await
+            let record = LostShards::of(context)
+                .record(context.volume, datafile)
+                .await?;
+            if let Some(record) = record
+                && let Err(error) = store_again(context, &self.fetcher, record).await
             {
                 tracing::info!(%datafile, %error, "a lost datafile cannot be stored again, so it is rewritten");
             }
@@ -267,6 +288,7 @@ impl Session {
         &self,
         lost: Vec<DatafileId>,
         hit: HitExtents,
+        copies: Option<PathBuf>,
     ) -> Result<AcceptedLoss, AcceptLossError> {
         let mut left = self.in_use(lost).await?;
         if !left.is_empty() && !can_meet_policy(&self.context) {
@@ -280,7 +302,13 @@ impl Session {
         let mut accepted = AcceptedLoss::default();
         let mut idle_rounds = 0;
         while !left.is_empty() {
-            let totals = rescue(&self.mount, left.keys().copied().collect(), hit.clone()).await?;
+            let totals = rescue(
+                &self.mount,
+                left.keys().copied().collect(),
+                hit.clone(),
+                copies.clone(),
+            )
+            .await?;
             accepted.saved_bytes += totals.saved_bytes;
             accepted.lost_bytes += totals.lost_bytes;
             if let HitExtents::MarkLost(evidence) = &hit

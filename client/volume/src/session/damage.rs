@@ -3,13 +3,19 @@
 use super::mount::Mount;
 use crate::compaction::CompactionError;
 use crate::compaction::rescue::{HitExtents, RescueTotals};
+use crate::fetch::Fetcher;
+use crate::fetch::report::{ContentFaults, report_contents};
+use crate::gather::cluster::decrypts;
+use crate::gather::local::local_sources;
 use crate::push::COMMIT_DEADLINE;
+use crate::push::lost_shards::{LostShards, store_again};
 use crate::push::policy::can_meet_policy;
 use crate::push::transfer::TransferContext;
 use qsfs_proto::api::{MetadError, Mutation};
 use qsfs_zstor::id::{DatafileId, Stream};
-use qsfs_zstor::record::ShardState;
+use qsfs_zstor::record::{EncodingRecord, ShardState};
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::task::block_in_place;
@@ -27,8 +33,10 @@ const LISTING_SHARE: u32 = 100;
 #[derive(Default)]
 pub(super) struct LostDatafiles {
     pub(super) all: BTreeSet<DatafileId>,
-    /// The datafiles with a missing or corrupt shard. The others only lack backends.
+    /// The datafiles with a missing or corrupt shard.
     damaged: BTreeSet<DatafileId>,
+    /// The datafiles that have enough shards. Those in neither set only lack backends.
+    undecryptable: BTreeSet<DatafileId>,
     pub(super) has_journals: bool,
 }
 
@@ -41,14 +49,16 @@ impl LostDatafiles {
             if page.is_empty() {
                 return Ok(lost);
             }
+            if lost.all.is_empty() {
+                context.backends.refresh(Duration::ZERO).await?;
+            }
             for record in page {
                 lost.all.insert(record.datafile);
                 lost.has_journals |= record.stream == Stream::Meta;
-                if record
-                    .shards
-                    .iter()
-                    .any(|shard| shard.state != ShardState::Stored)
-                {
+                let mut states = record.shards.iter().map(|shard| shard.state);
+                if LostShards::of(context).is_readable(&record) {
+                    lost.undecryptable.insert(record.datafile);
+                } else if states.any(|state| state != ShardState::Stored) {
                     lost.damaged.insert(record.datafile);
                 }
             }
@@ -99,12 +109,15 @@ pub(super) async fn rescue(
     mount: &Arc<Mount>,
     datafiles: BTreeSet<DatafileId>,
     hit: HitExtents,
+    copies: Option<PathBuf>,
 ) -> Result<RescueTotals, CompactionError> {
     let cancelled = CancellationToken::new();
     let _stops = cancelled.clone().drop_guard();
     let mount = Arc::clone(mount);
     let rescuing = tokio::task::spawn_blocking(move || {
-        let totals = mount.compaction.rescue(datafiles, &hit, &cancelled)?;
+        let totals = mount
+            .compaction
+            .rescue(datafiles, (&hit, copies.as_deref()), &cancelled)?;
         mount.seal_journal();
         Ok(totals)
     });
@@ -118,12 +131,34 @@ pub(super) struct RoutineRescue {
     next_listing: Option<Instant>,
 }
 
+/// Tries what heals retained states too. Returns whether the files of the datafile must be copied instead.
+async fn needs_rescue(
+    (context, fetcher, mount): (&TransferContext, &Fetcher, &Arc<Mount>),
+    record: EncodingRecord,
+    was_tried: bool,
+) -> bool {
+    if !LostShards::of(context).is_readable(&record) {
+        return was_tried || store_again(context, fetcher, record).await.is_err();
+    }
+    // The memory of the machine that has reported it may be at fault, or a backend may have lied.
+    let key = context.key.lock().for_earlier_states();
+    if decrypts(&context.backends, &record, &key).await == Ok(true) {
+        report_contents(context.cluster.as_ref(), &record, ContentFaults::default()).await;
+        return false;
+    }
+    if record.stream == Stream::Meta {
+        mount.replace_by_checkpoint(record.datafile);
+    }
+    true
+}
+
 impl RoutineRescue {
+    /// `is_complete` says whether the local sources can store a datafile again, if they were tried.
     pub(super) async fn round(
         &mut self,
-        context: &TransferContext,
-        mount: &Arc<Mount>,
+        parts @ (context, fetcher, mount): (&TransferContext, &Fetcher, &Arc<Mount>),
         is_any_lost: bool,
+        is_complete: impl Fn(DatafileId) -> Option<bool>,
     ) -> Result<(), MetadError> {
         let begun = Instant::now();
         let lost = match is_any_lost {
@@ -134,21 +169,42 @@ impl RoutineRescue {
         self.next_listing = Some(begun + begun.elapsed() * LISTING_SHARE);
         mount.compaction.set_lost(lost.all);
         self.next_attempts.retain(|_, at| *at > begun);
-        // A local copy is stored again as it was, which heals retained states too.
-        let due = lost.damaged.into_iter().filter(|id| {
-            !self.next_attempts.contains_key(id)
-                && mount.store.catalog().get(*id).is_none()
-                && matches!(mount.filesystem.namespace().live_bytes(*id), Ok(1..))
-        });
-        let due: BTreeSet<_> = due.take(RESCUED_PER_ROUND).collect();
-        if due.is_empty() || mount.filesystem.write_period().is_none() {
+        let mut damaged = lost.damaged;
+        damaged.retain(|id| is_complete(*id) != Some(true));
+        let unrecorded = block_in_place(|| mount.still_lost().datafiles());
+        let all = lost.undecryptable.iter().chain(&damaged).chain(&unrecorded);
+        let all = all.filter(|id| !self.next_attempts.contains_key(id));
+        let all = Vec::from_iter(all.copied().take(RESCUED_PER_ROUND));
+        if all.is_empty() || mount.filesystem.write_period().is_none() {
             return Ok(());
         }
         context.backends.refresh(Duration::ZERO).await?;
         if !can_meet_policy(context) {
             return Ok(());
         }
-        let pause = match rescue(mount, due.clone(), HitExtents::Keep).await {
+        let mut due = BTreeSet::new();
+        for id in all {
+            let record = LostShards::of(context).record(context.volume, id).await?;
+            let is_needed = match record {
+                Some(record) => needs_rescue(parts, record, is_complete(id).is_some()).await,
+                None => block_in_place(|| {
+                    !local_sources(&context.store, fetcher.read_cache(), id).is_empty()
+                }),
+            };
+            let pause = match is_needed {
+                true if matches!(mount.filesystem.namespace().live_bytes(id), Ok(1..)) => {
+                    due.insert(id);
+                    continue;
+                }
+                true => AGAIN_AFTER_SUCCESS,
+                false => AGAIN_AFTER_FAILURE,
+            };
+            self.next_attempts.insert(id, Instant::now() + pause);
+        }
+        if due.is_empty() {
+            return Ok(());
+        }
+        let pause = match rescue(mount, due.clone(), HitExtents::Keep, None).await {
             Ok(totals) => {
                 tracing::info!(
                     bytes = totals.saved_bytes,

@@ -108,8 +108,11 @@ impl Inventory {
                 unlisted.contains_key(&id)
                     || (cached.contains(&id) && !matches!(namespace.live_bytes(id), Ok(0)))
             };
-            block_in_place(|| context.store.push_unrecorded(is_lost))?;
+            let damaged = block_in_place(|| context.store.push_unrecorded(is_lost))?;
             unlisted.retain(|id, _| context.store.catalog().get(*id).is_none());
+            for id in damaged {
+                unlisted.insert(id, block_in_place(|| namespace.live_bytes(id))?);
+            }
         }
         let (given, lost) = give_saved(context, self.epoch, unlisted, namespace).await?;
         *self.mount.lost.lock() = lost;

@@ -73,6 +73,10 @@ impl LostContents {
         }
     }
 
+    pub(super) fn datafiles(&self) -> Vec<DatafileId> {
+        self.datafiles.keys().copied().collect()
+    }
+
     pub(super) fn contains(&self, id: DatafileId) -> bool {
         self.datafiles.contains_key(&id)
     }
@@ -93,7 +97,7 @@ impl LostContents {
         let bytes: u64 = self.datafiles.values().sum();
         let mut text = format!(
             "{bytes} bytes of file contents are lost: metad has no record of {} datafiles, and this machine has no \
-             copy of them. Reading them fails",
+             whole copy of them. Reading them fails",
             self.datafiles.len()
         );
         let mut before = "; they are in ";

@@ -13,11 +13,13 @@ use crate::backends::Backends;
 use crate::cluster::{RECORDS_PAGE, may_lack_records};
 use crate::lease::HeldEpoch;
 use crate::push::COMMIT_DEADLINE;
+use crate::push::encode::EncodeError;
 use crate::push::transfer::{TransferContext, TransferError, transfer};
 use crate::store::catalog::LocalFile;
 use crate::store::saved_records::SavedRecords;
 use futures::future::join_all;
 use futures::stream::{self, StreamExt};
+use qsfs_fs::store_api::StoreError;
 use qsfs_proto::api::{MetadError, Mutation, ShardReport};
 use qsfs_proto::backoff::Backoff;
 use qsfs_zstor::codec::Stripe;
@@ -209,7 +211,14 @@ impl Verification<'_> {
             return Err(Unsettled::Silent);
         }
         if let Some(file) = self.context.store.catalog().get(record.datafile) {
-            return self.store_again(record, &file).await;
+            match self.store_again(record, &file).await {
+                // Once the shards are reported, the rest of this copy is gathered with all other sources.
+                Err(Unsettled::Transfer(
+                    TransferError::Encode(EncodeError::Local(StoreError::Damaged { .. }))
+                    | TransferError::Encode(EncodeError::Gone),
+                )) => {}
+                stored => return stored,
+            }
         }
         if let Some(saved) = self.saved_instead_of(record) {
             let found = find_shards(self.context, &saved).await;

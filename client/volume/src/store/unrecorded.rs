@@ -2,6 +2,7 @@
 //!
 //! The copy is in the cache, or was kept aside because another machine wrote first. A copy that was kept aside also
 //! stays there for `qsfs cache export`. A damaged copy is not queued, because it would hold up all later pushes.
+//! A rescue saves its intact files instead.
 
 use super::catalog::LocalFile;
 use super::handles::{Handle, LocalReadError};
@@ -12,22 +13,35 @@ use super::{LocalStore, io_error};
 use crate::error::MountError;
 use crate::unpushed_epochs::kept_aside;
 use parking_lot::Mutex;
+use qsfs_disk::media::Media;
 use qsfs_fs::store_api::StoreError;
 use qsfs_proto::clock::now_ms;
 use qsfs_zstor::id::{DatafileId, Stream};
 use std::io::ErrorKind;
 use std::path::Path;
+use std::sync::Arc;
 
 /// Bytes that are verified at once.
 const PART_BYTES: usize = 1 << 20;
 
+/// Checks every page of a data datafile, and returns its size. Blocking.
+pub(crate) fn verify_whole(media: &Arc<dyn Media>, path: &Path) -> Result<u64, LocalReadError> {
+    let handle = Handle::open(media, path, &path.with_extension("crc"))?;
+    let mut buffer = vec![0; PART_BYTES];
+    for offset in (0..handle.bytes()).step_by(PART_BYTES) {
+        let left = usize::try_from(handle.bytes() - offset).unwrap_or(usize::MAX);
+        handle.read(offset, &mut buffer[..left.min(PART_BYTES)])?;
+    }
+    Ok(handle.bytes())
+}
+
 impl LocalStore {
-    /// Queues the intact copies of the data datafiles for which `is_lost` holds. The push must not be running yet.
-    /// Blocking.
+    /// Queues the intact copies of the data datafiles for which `is_lost` holds. Returns those whose copy in the
+    /// cache is damaged. The push must not be running yet. Blocking.
     pub(crate) fn push_unrecorded(
         &self,
         is_lost: impl Fn(DatafileId) -> bool,
-    ) -> Result<(), MountError> {
+    ) -> Result<Vec<DatafileId>, MountError> {
         let cached = self.catalog.at(Stream::Data, Stage::Pushed);
         let cached = cached.iter().map(|file| (file.name.id, self.path_of(file)));
         let mut copies: Vec<_> = cached.collect();
@@ -41,33 +55,23 @@ impl LocalStore {
             );
         }
         copies.retain(|(id, _)| is_unique(*id) && is_lost(*id));
+        let mut failed = Vec::new();
         for (id, path) in copies {
-            let queued = self
-                .verify_whole(&path)
-                .map(|bytes| self.queue_copy(id, &path, bytes));
+            let queued =
+                verify_whole(&self.media, &path).map(|bytes| self.queue_copy(id, &path, bytes));
             let error = match queued {
                 Ok(Ok(())) => continue,
                 Ok(Err(error)) => error.to_string(),
                 Err(error) => error.to_string(),
             };
-            tracing::error!(
-                datafile = %id, error,
-                "the last copy of a datafile cannot be pushed again; copy its files out of this mount, or with `qsfs \
-                 cache export`"
-            );
+            tracing::warn!(datafile = %id, error, "the last copy of a datafile cannot be pushed again as it is");
+            failed.push(id);
         }
-        Ok(())
-    }
-
-    /// Checks every page of a datafile, and returns its size.
-    fn verify_whole(&self, path: &Path) -> Result<u64, LocalReadError> {
-        let handle = Handle::open(&self.media, path, &path.with_extension("crc"))?;
-        let mut buffer = vec![0; PART_BYTES];
-        for offset in (0..handle.bytes()).step_by(PART_BYTES) {
-            let left = usize::try_from(handle.bytes() - offset).unwrap_or(usize::MAX);
-            handle.read(offset, &mut buffer[..left.min(PART_BYTES)])?;
-        }
-        Ok(handle.bytes())
+        failed.retain(|id| {
+            let file = self.catalog.get(*id);
+            file.is_some_and(|file| file.name.stage == Stage::Pushed)
+        });
+        Ok(failed)
     }
 
     fn queue_copy(&self, id: DatafileId, path: &Path, bytes: u64) -> Result<(), StoreError> {

@@ -271,8 +271,15 @@ impl Session {
             self.views.subscribe(),
             self.following.age.clone(),
         );
+        let healing = healing::run(self.context.clone(), Arc::clone(&self.fetcher), None);
+        let both = async {
+            tokio::select! {
+                () = following => {}
+                () = healing => {}
+            }
+        };
         self.role_state().following = Some(SessionTask::spawn(|cancelled| {
-            cancelled.run_until_cancelled_owned(following)
+            cancelled.run_until_cancelled_owned(both)
         }));
     }
 
@@ -351,7 +358,11 @@ impl Session {
                 Arc::clone(mount),
                 Arc::clone(&self.fetcher),
             ),
-            healing::run(context.clone(), Arc::clone(mount)),
+            healing::run(
+                context.clone(),
+                Arc::clone(&self.fetcher),
+                Some(Arc::clone(mount)),
+            ),
             verification::run(context.clone(), Arc::clone(mount)),
             reencoded::run(context.clone(), Arc::clone(mount)),
         );

@@ -134,3 +134,15 @@ async fn a_changed_extent_is_repaired_before_compaction_uses_it() {
     assert!(scan().is_ok() && !namespace.has_memory_error());
     assert!(read(&session, "old").await.unwrap() == contents(1, 9_000));
 }
+
+/// The agent blocked all pushes, although the other backends were enough.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_agent_that_damages_every_piece_is_left_out() {
+    let cluster = FakeCluster::new("2+1", 0, 2);
+    let temp = tempfile::tempdir().unwrap();
+    let session = begin(&cluster, temp.path()).await;
+    cluster.set_trouble(&[1, 2], Some(Trouble::DamagesPieces));
+    write(&session, "new", &contents(1, 9_000));
+    sync(&session).await.unwrap();
+    cluster.check_stored();
+}
