@@ -300,6 +300,7 @@ impl OpenDisks {
             mirrors: &self.set,
             scratch: &self.scratch,
             rests: None,
+            precedes_loss: false,
         }
     }
 

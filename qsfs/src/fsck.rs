@@ -7,7 +7,7 @@ use crate::output::{print, print_json, printable};
 use crate::scratch::{KitArguments, ScratchVolume, until_interrupted};
 use crate::{progress, units};
 use accept_loss::AcceptArguments;
-use clap::Args;
+use clap::{ArgGroup, Args};
 use qsfs_admin::internal::ClusterChoice;
 use qsfs_admin::internal::ParseError;
 use qsfs_admin::local_volume::with_session;
@@ -18,6 +18,7 @@ use qsfs_recovery::internal::{FsckOutcome, FsckProgress};
 use restore::RestoreArguments;
 
 #[derive(Debug, Args)]
+#[command(group(ArgGroup::new("needs_writer").args(["accept_loss", "from"]).multiple(true)))]
 pub(crate) struct FsckArguments {
     #[command(flatten)]
     volume: KitArguments,
@@ -56,11 +57,19 @@ pub(crate) async fn run(arguments: &FsckArguments, cluster: &ClusterChoice) -> a
         .prepare_copies(&scratch, sources.as_ref())?;
     let copies = copies.as_ref();
     let rests = copies.map(|copies| copies.dir.as_path());
+    let check_and_restore = async || {
+        let saved = (rests, arguments.accept.is_given());
+        let outcome = Box::pin(arguments.restore.around(&scratch, saved, &check_once)).await?;
+        let may_have_remains =
+            arguments.repair && sources.is_none() && !outcome.report.problems.is_empty();
+        match may_have_remains && Box::pin(restore::from_remains(&scratch)).await? {
+            true => check_once().await,
+            false => Ok(outcome),
+        }
+    };
     let checking = arguments
         .accept
-        .around(&scratch, cluster, copies, async || {
-            Box::pin(arguments.restore.around(&scratch, rests, &check_once)).await
-        });
+        .around(&scratch, cluster, copies, check_and_restore);
     let outcome = until_interrupted(Box::pin(checking)).await??;
     if arguments.json {
         print_json("fsck", &outcome)?

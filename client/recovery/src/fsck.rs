@@ -17,6 +17,7 @@ use outcome::FsckOutcome;
 use progress::FsckProgress;
 use snapshots::{HitFiles, UnreadableVersions};
 
+use crate::restore::earlier_states::{EarlierFinds, LostParts, PARTS_MAX};
 use crate::salvage::checksum;
 use qsfs_fs::namespace::{FileExtent, Ino, Owner};
 use qsfs_fs::store_api::DataExtent;
@@ -80,6 +81,7 @@ struct Affected {
     accepted: HitFiles,
     /// Datafiles that have no record, or whose record ends before the bytes that files use.
     unrecorded: BTreeSet<DatafileId>,
+    lost_parts: LostParts,
 }
 
 /// Checks the volume of a read-only session. Blocks while it scans the namespace.
@@ -181,6 +183,8 @@ pub async fn check_in_detail(
             .in_snapshots(namespace, &FileExtent::is_lost)?,
         damaged_datafiles: Vec::from_iter(damaged),
         unrecorded_datafiles: affected.unrecorded.iter().map(|id| id.0).collect(),
+        lost_parts: affected.lost_parts,
+        earlier: EarlierFinds::default(),
     })
 }
 
@@ -265,6 +269,7 @@ async fn find_affected(
                 .is_some_and(|stripe| stripe.has_lost(range))
     };
     let namespace = session.filesystem.namespace();
+    let mut lost_parts = Vec::new();
     namespace.references(&mut |owner, extent| {
         if extent.is_lost() {
             match owner {
@@ -278,6 +283,17 @@ async fn find_affected(
             affected
                 .unrecorded
                 .extend(is_unrecorded(extent).then_some(extent.datafile));
+            let file = match owner {
+                Owner::File(range) => range.ino,
+                Owner::Snapshot(former) => former.ino.in_snapshot(former.snapshot),
+            };
+            // Another history has other bytes under the id of a foreign datafile, so no copy can help there.
+            let parts = match bad.get(&extent.datafile) {
+                _ if lost_parts.len() > PARTS_MAX || foreign.contains(&extent.datafile) => vec![],
+                Some(stripe) if !is_unrecorded(extent) => stripe.lost_parts(extent),
+                _ => vec![*extent],
+            };
+            lost_parts.extend(parts.into_iter().map(|part| (file, part)));
             match owner {
                 Owner::File(range) => {
                     affected.files.insert(range.ino);
@@ -291,6 +307,7 @@ async fn find_affected(
         }
         ControlFlow::Continue(())
     })?;
+    affected.lost_parts = LostParts::of(namespace, lost_parts)?;
     affected.in_snapshots = affected.hit.in_snapshots(namespace, &is_lost)?;
     Ok(affected)
 }

@@ -22,6 +22,7 @@ pub use crate::fsck::outcome::FsckOutcome;
 pub use crate::fsck::progress::FsckProgress;
 pub use crate::fsck::snapshots::UnreadableVersions;
 pub use crate::local_file::publish;
+pub use crate::restore::earlier_states::{EarlierFinds, LostParts, search_earlier_states};
 pub use crate::restore::from_mirror::{MissingDatafiles, RecoveredDatafiles};
 pub use crate::restore::{DatafileRestorer, OutsideCopies, RestoreError, RestoreReport};
 pub use crate::salvage::meta_file::UnusableMeta;

@@ -7,14 +7,16 @@
 //! No record changes its contents, so snapshots and retained states are healed too. No session is needed, because the
 //! lost datafile may be a journal.
 
+pub(crate) mod earlier_states;
 pub(crate) mod from_mirror;
 mod object;
+mod sources;
 
 use crate::disks::index::PieceIndex;
 use crate::disks::mirror::set::MirrorSet;
 use crate::scratch_table::ScratchError;
 use futures::stream::{self, StreamExt};
-use object::WantedObject;
+use object::{GatheredObject, WantedObject};
 use qsfs_link::Class;
 use qsfs_mirror::internal::MirrorError;
 use qsfs_proto::api::{MetadError, Mutation, ShardReport};
@@ -62,14 +64,15 @@ pub enum RestoreError {
     OnlyRemains,
     /// The hashes of the record are unknown, or are those of another encryption.
     #[error(
-        "its copy cannot be verified; add --accept-loss to this command to store its contents anew"
+        "its copy does not have the hashes of the record, so only the writer can store its contents anew"
     )]
     OtherHashes,
     /// A recovery has found nothing of the datafile, so only the writer can bring its contents back.
-    #[error(
-        "it has no record; with --accept-loss, the writer stores anew what the sources have of it"
-    )]
+    #[error("it has no record, so only the writer can store anew what the sources have of it")]
     NoRecord,
+    /// The shards have their hashes, and the sources are not asked for better ones.
+    #[error("it was damaged before it was stored, so only the writer can store its contents anew")]
+    Undecryptable,
     /// A recovery cannot do without this journal or checkpoint.
     #[error(
         "the journal {0} is damaged in every copy, so this state cannot become a volume. Give another mirror too, or \
@@ -84,16 +87,16 @@ pub enum RestoreError {
         "its shards are on backends that are only down; bring them back, or run `qsfs backend give-up`"
     )]
     BackendsDown,
-    /// A mirror has the object, but delivers nothing of it.
+    /// A source has the object, but delivers nothing of it.
     #[error(
-        "no byte of {0} in a mirror can be read, so nothing is given up. Check the disk of that mirror and its cable, \
-         and try again. If the file is lost for good, delete it"
+        "no byte of {0} can be read, so nothing is given up. Check that disk and its cable, and try again. If the file \
+         of a mirror is lost for good, delete it"
     )]
     UnreadableSource(String),
-    /// A second read of a mirror has failed for bytes that the first one has got.
+    /// A second read of a source has failed for bytes that the first one has got.
     #[error(
-        "reads of {0} in a mirror fail only at times, so nothing is given up. Check the disk of that mirror and its \
-         cable, and try again, or with a copy of that mirror"
+        "reads of {0} fail only at times, so nothing is given up. Check that disk and its cable, and try again, or \
+         with a copy of it"
     )]
     UnsteadySource(String),
     /// A mirror does not answer.
@@ -140,6 +143,7 @@ impl RestoreError {
             | Self::OnlyRemains
             | Self::OtherHashes
             | Self::NoRecord
+            | Self::Undecryptable
             | Self::NoJournal(_)
             | Self::RetiredKey(_)
             | Self::BackendsDown
@@ -167,6 +171,9 @@ pub struct RestoreReport {
     /// Those of which the sources have only what was left after the damage.
     #[serde(skip)]
     pub only_remains: BTreeSet<u64>,
+    /// Those that are saved whole for the writer.
+    #[serde(skip)]
+    pub whole: BTreeSet<u64>,
 }
 
 /// The copies of a volume outside its cluster.
@@ -179,8 +186,10 @@ pub struct OutsideCopies<'a> {
     pub mirrors: &'a MirrorSet,
     /// A private directory, for a datafile that does not fit into the memory.
     pub scratch: &'a Path,
-    /// A directory that gets the objects that cannot be restored, for the acceptance of their loss.
+    /// A directory that gets the objects that cannot be restored, for the writer.
     pub rests: Option<&'a Path>,
+    /// Whether the rest will be given up. A source that fails then stops the run, and incomplete objects are saved too.
+    pub precedes_loss: bool,
 }
 
 /// Restores the lost datafiles of one volume.
@@ -239,13 +248,15 @@ impl<'a> DatafileRestorer<'a> {
                 Err(error) => {
                     failures += usize::from(error.is_general());
                     // Nothing must be given up that another attempt could restore.
-                    if failures == FAILURES_MAX
-                        || (self.copies.rests.is_some() && !error.is_final())
+                    if failures == FAILURES_MAX || (self.copies.precedes_loss && !error.is_final())
                     {
                         return Err(error);
                     }
                     if matches!(error, RestoreError::OnlyRemains) {
                         report.only_remains.insert(id.0);
+                    }
+                    if matches!(error, RestoreError::OtherHashes) {
+                        report.whole.insert(id.0);
                     }
                     report.restored.remove(&id.0);
                     report.not_restored.insert(id.0, error.to_string());
@@ -255,33 +266,52 @@ impl<'a> DatafileRestorer<'a> {
         Ok(has_restored)
     }
 
-    /// Notes why datafiles without a record cannot be restored, and saves their copies for the acceptance of the loss.
-    pub async fn save_unrecorded(
+    /// Saves what the sources have of those damaged datafiles that no shard can restore, because they have no record or
+    /// do not decrypt.
+    pub async fn save_for_writer(
         &self,
         datafiles: &[u64],
         report: &mut RestoreReport,
     ) -> Result<(), RestoreError> {
         for &id in datafiles {
-            let mut reason = RestoreError::NoRecord;
-            if let Some(dir) = self.copies.rests {
-                let path = dir.join(id.to_string());
-                if path.exists() {
-                    continue;
-                }
-                match object::gather(&self.copies, WantedObject::Unrecorded(DatafileId(id))).await {
-                    Ok(versions) => {
-                        versions[0].save(&path).map_err(TransferError::Spool)?;
-                        if versions[0].is_only_remains() {
-                            report.only_remains.insert(id);
-                        }
+            if report.not_restored.contains_key(&id) {
+                continue;
+            }
+            let record = self
+                .shards
+                .record(self.copies.kit.volume_id, DatafileId(id));
+            let record = record.await?;
+            let (wanted, mut reason) = match &record {
+                Some(record) if self.shards.is_readable(record) => (
+                    WantedObject::Recorded(record, &self.clients),
+                    RestoreError::Undecryptable,
+                ),
+                _ => (
+                    WantedObject::Unrecorded(DatafileId(id)),
+                    RestoreError::NoRecord,
+                ),
+            };
+            match object::gather(&self.copies, wanted).await {
+                Ok(versions) => {
+                    self.save(DatafileId(id), &versions[0])?;
+                    report.whole.extend(versions[0].is_whole().then_some(id));
+                    if versions[0].is_only_remains() {
+                        report.only_remains.insert(id);
                     }
-                    Err(error) if error.is_final() => reason = error,
-                    Err(error) => return Err(error),
                 }
+                Err(error) if error.is_final() || !self.copies.precedes_loss => reason = error,
+                Err(error) => return Err(error),
             }
             report.not_restored.insert(id, reason.to_string());
         }
         Ok(())
+    }
+
+    fn save(&self, datafile: DatafileId, object: &GatheredObject) -> Result<(), TransferError> {
+        let is_wanted = self.copies.precedes_loss || object.is_whole();
+        let dir = self.copies.rests.filter(|_| is_wanted);
+        dir.map_or(Ok(()), |dir| object.save(&dir.join(datafile.0.to_string())))
+            .map_err(TransferError::Spool)
     }
 
     /// Reads the journals and checkpoints, and reports their bad shards to metad.
@@ -355,23 +385,18 @@ impl<'a> DatafileRestorer<'a> {
     async fn reproduce(&self, record: &EncodingRecord) -> Result<ReproducedStripe, RestoreError> {
         let versions =
             object::gather(&self.copies, WantedObject::Recorded(record, &self.clients)).await?;
-        let rest = self
-            .copies
-            .rests
-            .map(|dir| dir.join(record.datafile.0.to_string()));
-        if let Some(path) = &rest {
-            versions[0].save(path).map_err(TransferError::Spool)?;
-        }
-        if versions[0].is_only_remains() {
+        let mut versions = versions.into_iter();
+        let best = versions.next().ok_or(RestoreError::NoCopy)?;
+        self.save(record.datafile, &best)?;
+        if best.is_only_remains() {
             return Err(RestoreError::OnlyRemains);
         }
-        let stripes = versions
-            .into_iter()
-            .map(|object| object.into_stripe(record));
-        let stripe = stripes.reduce(|best, next| best.or_else(|error| next.or(Err(error))));
-        let stripe = stripe.ok_or(RestoreError::NoCopy)??;
-        if let Some(path) = &rest {
-            std::fs::remove_file(path).map_err(TransferError::Spool)?;
+        let stripe = versions.fold(best.into_stripe(record), |best, next| {
+            best.or_else(|error| next.into_stripe(record).or(Err(error)))
+        })?;
+        if let Some(dir) = self.copies.rests {
+            // An incomplete version was not saved, and the directory is temporary anyway.
+            let _ = std::fs::remove_file(dir.join(record.datafile.0.to_string()));
         }
         Ok(stripe)
     }
@@ -391,6 +416,11 @@ impl<'a> DatafileRestorer<'a> {
             Err(StoreAgainError::UnknownHashes) => true,
             answer => answer?,
         };
+        // Without sources, a datafile that lacks whole shards would be read in vain.
+        let has_sources = self.copies.disks.is_some() || !self.copies.mirrors.is_empty();
+        if !has_sources && !self.shards.may_have_remains(&record) {
+            return Err(RestoreError::NoCopy);
+        }
         if is_wanted {
             let stripe = self.reproduce(&record).await?;
             self.shards.store(record, stripe).await?;

@@ -22,6 +22,8 @@ use std::path::PathBuf;
 
 /// The first version of the program that can read a volume with lost ranges.
 const MARKING_VERSION: [u64; 2] = [0, 10];
+/// The first version whose writer uses the bytes from earlier states of a mirror.
+const EARLIER_BYTES_VERSION: [u64; 2] = [0, 11];
 
 #[derive(Debug, Args)]
 pub(super) struct AcceptArguments {
@@ -32,7 +34,7 @@ pub(super) struct AcceptArguments {
     #[arg(long, value_name = "ID", requires = "accept_loss")]
     gone: Vec<u64>,
     /// State directory of the last writer, if the volume is not mounted [default: as for `qsfs mount`]
-    #[arg(long, value_name = "DIR", requires = "accept_loss")]
+    #[arg(long, value_name = "DIR", requires = "needs_writer")]
     state_dir: Option<PathBuf>,
     /// Accept the loss although a mirror or the state directory of the last writer may have the data
     #[arg(long, requires = "accept_loss")]
@@ -42,7 +44,7 @@ pub(super) struct AcceptArguments {
     apply: bool,
 }
 
-/// What the sources of `--repair --from` add to the acceptance of a loss.
+/// What the sources of `--repair --from` give the writer.
 pub(super) struct GivenCopies {
     /// The directory through which the writer gets what they have of the damaged datafiles.
     pub(super) dir: PathBuf,
@@ -162,17 +164,21 @@ pub(super) fn lines(outcome: &FsckOutcome) -> impl Iterator<Item = String> {
 }
 
 impl AcceptArguments {
+    pub(super) const fn is_given(&self) -> bool {
+        self.accept_loss
+    }
+
     pub(super) const fn is_plan(&self) -> bool {
         self.accept_loss && !self.apply
     }
 
-    /// Prepares for the copies that the sources have, if there are sources and a loss may be accepted.
+    /// Prepares for the copies that the sources have, if there are sources and the present is checked.
     pub(super) fn prepare_copies(
         &self,
         scratch: &ScratchVolume,
         sources: Option<&GivenDisks>,
     ) -> anyhow::Result<Option<GivenCopies>> {
-        let Some(sources) = sources.filter(|_| self.accept_loss) else {
+        let Some(sources) = sources.filter(|_| scratch.options.retained_state.is_none()) else {
             return Ok(None);
         };
         let dir = std::path::absolute(scratch.dir.path().join("copies"))?;
@@ -213,6 +219,18 @@ impl AcceptArguments {
                 )),
             };
         };
+        if let Some(state) = outcome.earlier.doubtful_state {
+            return Err(unused_copy(&format!(
+                "state {state} of a mirror has another version of a damaged file, or has not delivered it. First get \
+                 the files that `qsfs fsck` lists with `qsfs extract --state {state}`, and compare them"
+            )));
+        }
+        if outcome.lost_parts.is_cut && copies.mirrors > 0 {
+            return Err(unused_copy(
+                "too many files are damaged to look for all of them in the earlier states of the mirrors. First try to \
+                 get them with `qsfs extract`",
+            ));
+        }
         let mut damaged = outcome.damaged_datafiles.iter();
         let is_lacking = |id: &u64| {
             let mut reports = outcome.restore.iter();
@@ -238,11 +256,15 @@ impl AcceptArguments {
         if self.without_copies || epoch_of_mount(&dir) >= Some(epoch_of_contents(scratch).await?) {
             return Ok(());
         }
-        Err(unused_copy(&format!(
+        let advice = format!(
             "the last writer of {name} may have the missing data, and {} is not its state directory. Run this on its \
              machine, with --state-dir if it is not mounted",
             dir.display()
-        )))
+        );
+        Err(match self.accept_loss {
+            true => unused_copy(&advice),
+            false => anyhow::anyhow!(advice),
+        })
     }
 
     /// Accepts the loss if that is asked for, and returns the outcome of the last `check`.
@@ -254,15 +276,21 @@ impl AcceptArguments {
         check: impl AsyncFn() -> anyhow::Result<FsckOutcome>,
     ) -> anyhow::Result<FsckOutcome> {
         let checking = async {
-            if !self.apply {
-                return check().await;
-            }
-            self.check_cluster(scratch).await?;
             let mut consent = LossConsent {
-                damaged: None,
                 gone: self.gone.clone(),
                 copies: copies.map(|copies| copies.dir.clone()),
+                ..LossConsent::default()
             };
+            if self.is_plan() {
+                return check().await;
+            }
+            if !self.apply {
+                let outcome = check().await?;
+                return self
+                    .rescue(scratch, cluster, &consent, outcome, &check)
+                    .await;
+            }
+            self.check_cluster(scratch, MARKING_VERSION).await?;
             let mut outcome = check().await;
             if outcome.is_err() && has_lost_names(scratch).await? {
                 self.accept(scratch, cluster, &consent).await?;
@@ -276,7 +304,12 @@ impl AcceptArguments {
                     return outcome;
                 }
             }
-            let outcome = outcome?;
+            let outcome = self
+                .rescue(scratch, cluster, &consent, outcome?, &check)
+                .await?;
+            if !outcome.earlier.saved.is_empty() {
+                self.check_cluster(scratch, EARLIER_BYTES_VERSION).await?;
+            }
             if !outcome.damaged_datafiles.is_empty() {
                 self.check_sources(scratch, &outcome, copies).await?;
             } else if !has_lost_data(scratch).await? {
@@ -293,8 +326,51 @@ impl AcceptArguments {
         outcome
     }
 
+    /// Has the writer store anew what the sources have, but could not restore as shards. That gives nothing up.
+    async fn rescue(
+        &self,
+        scratch: &ScratchVolume,
+        cluster: &ClusterChoice,
+        consent: &LossConsent,
+        outcome: FsckOutcome,
+        check: &impl AsyncFn() -> anyhow::Result<FsckOutcome>,
+    ) -> anyhow::Result<FsckOutcome> {
+        let mut datafiles = outcome.earlier.saved.clone();
+        datafiles.extend(outcome.restore.iter().flat_map(|report| &report.whole));
+        datafiles.retain(|id| outcome.damaged_datafiles.contains(id));
+        if datafiles.is_empty() || consent.copies.is_none() {
+            return Ok(outcome);
+        }
+        let consent = LossConsent {
+            to_rescue: Vec::from_iter(datafiles),
+            ..consent.clone()
+        };
+        if let Err(error) = self.accept(scratch, cluster, &consent).await {
+            // The acceptance of a loss must not go on without these bytes.
+            if self.apply {
+                return Err(error);
+            }
+            notice(&format!(
+                "the sources have more, which only the writer can store: {}",
+                crate::exit::message(&error)
+            ));
+            return Ok(outcome);
+        }
+        let mut after = check().await?;
+        if let (Some(before), Some(report)) = (outcome.restore, &mut after.restore) {
+            let rescued = consent.to_rescue.into_iter();
+            let rescued = rescued.filter(|id| !after.damaged_datafiles.contains(id));
+            report.restored.extend(rescued.chain(before.restored));
+        }
+        Ok(after)
+    }
+
     /// Fails if a backend may return, or a mount is too old. Returns the ids of the backends that count as gone.
-    async fn check_cluster(&self, scratch: &ScratchVolume) -> anyhow::Result<Vec<String>> {
+    async fn check_cluster(
+        &self,
+        scratch: &ScratchVolume,
+        version_min: [u64; 2],
+    ) -> anyhow::Result<Vec<String>> {
         let connection = ClusterConnection::without_file(scratch.context.clone())?;
         let name = scratch.options.volume.as_str();
         for mount in connection.client().processes().await? {
@@ -303,8 +379,8 @@ impl AcceptArguments {
                 .split('.')
                 .map_while(|number| number.parse::<u64>().ok());
             anyhow::ensure!(
-                mount.volume != name || version.take(2).ge(MARKING_VERSION),
-                "a mount of {name} has version {}, which could not read the volume afterwards; upgrade it first. \
+                mount.volume != name || version.take(2).ge(version_min),
+                "a mount of {name} has version {}, which is too old for this; upgrade it first. \
                  `qsfs version --all` shows where it runs",
                 mount.version
             );
@@ -331,7 +407,7 @@ impl AcceptArguments {
             notice("no datafile is known to be damaged, so there is no loss to accept");
             return Ok(());
         }
-        for id in self.check_cluster(scratch).await? {
+        for id in self.check_cluster(scratch, MARKING_VERSION).await? {
             notice(&format!("backend {id} counts as gone for good"));
         }
         if damaged > 0 {
@@ -367,7 +443,9 @@ impl AcceptArguments {
                 session.accept_loss(consent, &|_| {}).await
             });
             let accepted = Box::pin(accepting).await.with_context(|| {
-                format!("only the writer of {name} can accept a loss; if it runs elsewhere, run this there")
+                format!(
+                    "only the writer of {name} can do this; if it runs elsewhere, run this there"
+                )
             })?;
             return accepted.map_err(|error| refusal(&error));
         };
@@ -376,7 +454,8 @@ impl AcceptArguments {
             !report.read_only || report.shared.is_some(),
             "{name} is mounted read-only here; run this on the machine of its writer, or unmount it if it has none"
         );
-        if !self.without_copies && report.shared.as_ref().is_some_and(|shared| !shared.leads) {
+        let may_lose = consent.to_rescue.is_empty() && !self.without_copies;
+        if may_lose && report.shared.as_ref().is_some_and(|shared| !shared.leads) {
             return Err(unused_copy(&format!(
                 "this mount may have the missing data, but only the cache of the leading mount is used. First let this \
                  machine lead, with `qsfs volume handover {name} MACHINE`"
@@ -404,8 +483,10 @@ impl AcceptArguments {
             self.state_dir.clone(),
         );
         let accepted = self.ask_writer(scratch, &access, cluster, consent).await?;
-        if accepted.saved_bytes + accepted.lost_bytes > 0 {
-            let saved = units::bytes(accepted.saved_bytes);
+        let saved = units::bytes(accepted.saved_bytes);
+        if !consent.to_rescue.is_empty() {
+            notice(&format!("the writer has stored {saved} anew"));
+        } else if accepted.saved_bytes + accepted.lost_bytes > 0 {
             notice(&format!(
                 "saved {saved}, and gave up {}",
                 units::bytes(accepted.lost_bytes)

@@ -8,7 +8,10 @@ use anyhow::Context as _;
 use clap::Args;
 use qsfs_admin::history::{StateName, find_state};
 use qsfs_proto::units::counted;
-use qsfs_recovery::internal::{DatafileRestorer, FsckOutcome, OutsideCopies, RestoreReport};
+use qsfs_recovery::internal::{
+    DatafileRestorer, FsckOutcome, MirrorSet, OutsideCopies, RestoreReport, search_earlier_states,
+};
+use qsfs_volume::kit::RecoveryKit;
 use qsfs_zstor::id::ClientId;
 use qsfs_zstor::random::os_rng;
 use std::collections::BTreeMap;
@@ -41,7 +44,7 @@ impl RestoreArguments {
     pub(super) async fn around(
         &self,
         scratch: &ScratchVolume,
-        rests: Option<&Path>,
+        (rests, precedes_loss): (Option<&Path>, bool),
         check: impl AsyncFn() -> anyhow::Result<FsckOutcome>,
     ) -> anyhow::Result<FsckOutcome> {
         let Some(given) = self.find(scratch)? else {
@@ -49,18 +52,12 @@ impl RestoreArguments {
         };
         let dir = crate::scratch::dir_for_disks(Some(scratch.dir.path()), &given)?;
         let sources = given.open(dir.path())?;
-        let mut metad = scratch.context.client(ClientId::random(&mut os_rng()))?;
-        // Only the state itself lists the datafiles whose loss was accepted.
-        if let Some(number) = scratch.options.retained_state {
-            let volume = metad.volume(&scratch.options.volume).await?;
-            metad = metad.at_state(find_state(&metad, &volume, StateName::Number(number)).await?);
-        }
         let copies = OutsideCopies {
             rests,
+            precedes_loss,
             ..sources.copies()
         };
-        let restorer =
-            DatafileRestorer::connect(Arc::new(metad), scratch.context.identity(), copies).await?;
+        let restorer = connect(scratch, copies).await?;
         let mut report = RestoreReport::default();
         restore(&restorer, &mut report).await?;
         let mut checked = check().await;
@@ -77,12 +74,18 @@ impl RestoreArguments {
         }
         match checked {
             Ok(outcome) => {
-                let saving = restorer.save_unrecorded(&outcome.unrecorded_datafiles, &mut report);
+                let saving = restorer.save_for_writer(&outcome.damaged_datafiles, &mut report);
                 Box::pin(saving).await?;
-                Ok(FsckOutcome {
+                let mut outcome = FsckOutcome {
                     restore: Some(report),
                     ..outcome
-                })
+                };
+                if let Some(dir) = rests.filter(|_| !outcome.damaged_datafiles.is_empty()) {
+                    let copies = sources.copies();
+                    let searching = search_earlier_states(&copies, &outcome.lost_parts, dir);
+                    outcome.earlier = Box::pin(searching).await.map_err(crate::disks::failure)?;
+                }
+                Ok(outcome)
             }
             Err(error) => {
                 for line in lines(&report) {
@@ -92,6 +95,34 @@ impl RestoreArguments {
             }
         }
     }
+}
+
+async fn connect<'a>(
+    scratch: &ScratchVolume,
+    copies: OutsideCopies<'a>,
+) -> anyhow::Result<DatafileRestorer<'a>> {
+    let mut metad = scratch.context.client(ClientId::random(&mut os_rng()))?;
+    // Only the state itself lists the datafiles whose loss was accepted.
+    if let Some(number) = scratch.options.retained_state {
+        let volume = metad.volume(&scratch.options.volume).await?;
+        metad = metad.at_state(find_state(&metad, &volume, StateName::Number(number)).await?);
+    }
+    Ok(DatafileRestorer::connect(Arc::new(metad), scratch.context.identity(), copies).await?)
+}
+
+/// Restores the datafiles whose pieces are damaged in different chunks, which no agent can do. Returns whether there
+/// were any.
+pub(super) async fn from_remains(scratch: &ScratchVolume) -> anyhow::Result<bool> {
+    let copies = OutsideCopies {
+        kit: &RecoveryKit::load(&scratch.kit)?,
+        disks: None,
+        mirrors: &MirrorSet::default(),
+        scratch: scratch.dir.path(),
+        rests: None,
+        precedes_loss: false,
+    };
+    let restorer = connect(scratch, copies).await?;
+    restore(&restorer, &mut RestoreReport::default()).await
 }
 
 async fn restore(

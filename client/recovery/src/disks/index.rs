@@ -149,6 +149,8 @@ pub struct PieceIndex {
     volumes: Option<Vec<VolumeId>>,
     cached: Mutex<VecDeque<(StripeKey, Arc<StripePlaces>)>>,
     pub(super) damaged: Mutex<std::collections::HashSet<PiecePlace>>,
+    /// The keys of the pieces at which a disk has given read errors.
+    pub(super) read_failures: Mutex<std::collections::BTreeSet<Vec<u8>>>,
 }
 
 impl std::fmt::Debug for PieceIndex {
@@ -186,6 +188,7 @@ impl PieceIndex {
             volumes,
             cached: Mutex::default(),
             damaged: Mutex::default(),
+            read_failures: Mutex::default(),
         })
     }
 

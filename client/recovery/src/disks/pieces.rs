@@ -51,6 +51,11 @@ impl PieceIndex {
         })
     }
 
+    /// Whether a disk has failed to read the remains of this piece since the last call.
+    pub(crate) fn take_read_failure(&self, key: PieceKey) -> bool {
+        self.read_failures.lock().remove(&key.to_bytes()[..])
+    }
+
     /// Returns clients that find each piece on whichever disk has it.
     pub fn clients(self: &Arc<Self>) -> ShardClients {
         ShardClients::of_source(Arc::new(DiskPieces {
@@ -156,8 +161,8 @@ impl DiskPieces {
         }
     }
 
-    /// Reads what is left of a damaged copy.
-    async fn read_damaged(&self, place: PiecePlace) -> Option<Bytes> {
+    /// Reads what is left of a damaged copy. Also returns whether the disk has delivered all of it.
+    async fn read_damaged(&self, place: PiecePlace) -> Option<(Bytes, bool)> {
         let disk = &self.index.disks[place.disk];
         let _turn = disk.turn.lock().await;
         if disk.is_silent.load(Ordering::Relaxed) {
@@ -167,13 +172,18 @@ impl DiskPieces {
         let reading = spawn_blocking(move || {
             let file = File::open(path).ok()?;
             let bytes = (PIECE_HEADER_BYTES + PIECE_BYTES_MAX).min(place.bytes as usize);
-            Some(read_around_bad_sectors(place.offset, bytes, |at, block| {
-                file.read_exact_at(block, place.offset + at as u64).is_ok()
-            }))
+            let mut has_failed = false;
+            let value = read_around_bad_sectors(place.offset, bytes, |at, block| {
+                let read = file.read_exact_at(block, place.offset + at as u64);
+                has_failed |=
+                    matches!(&read, Err(error) if error.kind() != ErrorKind::UnexpectedEof);
+                read.is_ok()
+            });
+            Some((value.into(), !has_failed))
         });
         // Several bad sectors may take this long together, so the disk does not count as silent.
         let read = tokio::time::timeout(SILENCE_MAX, reading).await;
-        read.ok()?.ok()?.map(Bytes::from)
+        read.ok()?.ok()?
     }
 
     fn page_after(&self, mut last: Option<StripeKey>) -> Result<Option<ScanPage>, ScratchError> {
@@ -218,9 +228,18 @@ impl PieceSource for DiskPieces {
             }
             let places = self.index.places(StripeKey::of(key)).ok()?;
             for &place in places.get(&(key.shard, key.piece))? {
-                if self.disks.contains(&place.disk)
-                    && let Some(value) = self.read_damaged(place).await
-                {
+                if !self.disks.contains(&place.disk) {
+                    continue;
+                }
+                let read = self.read_damaged(place).await;
+                if !matches!(read, Some((_, true))) {
+                    let mut failed = self.index.read_failures.lock();
+                    if failed.len() >= DAMAGED_MAX {
+                        failed.clear();
+                    }
+                    failed.insert(key.to_bytes().to_vec());
+                }
+                if let Some((value, _)) = read {
                     return Some(value);
                 }
             }

@@ -121,7 +121,33 @@ pub(crate) struct EarlierFiles {
     pub(super) writes: LaterWrites,
 }
 
+const fn is_regular(file: &Attributes) -> bool {
+    file.kind() == libc::S_IFREG
+}
+
 impl EarlierFiles {
+    /// Returns what this state has under the inode of a later file.
+    pub(crate) fn same_inode(
+        &self,
+        file: &Attributes,
+    ) -> Result<Option<(Attributes, ContentChange)>, DiskError> {
+        let namespace = self.volume.filesystem.namespace();
+        let found = match namespace.attributes(file.ino) {
+            // The file is in a snapshot that was made later.
+            Err(NamespaceError::Table(TableError::SnapshotRemoved)) => {
+                namespace.attributes(file.ino.today())?
+            }
+            found => found?,
+        };
+        // After a rollback, another file may have got the number.
+        let Some(then) = found.filter(|found| is_regular(found) && found.btime == file.btime)
+        else {
+            return Ok(None);
+        };
+        let sequence = namespace.applied_sequence();
+        Ok(Some((then, self.writes.compare(file, &then, sequence)?)))
+    }
+
     /// Returns the version that this state has of a later file, which is at `path` in the directory `parent`.
     pub(crate) fn version_of(
         &self,
@@ -130,24 +156,11 @@ impl EarlierFiles {
         path: &Path,
     ) -> Result<Option<(Attributes, ContentChange)>, DiskError> {
         let namespace = self.volume.filesystem.namespace();
-        let is_regular = |found: &Attributes| found.kind() == libc::S_IFREG;
-        let same_inode = match namespace.attributes(file.ino) {
-            // The file is in a snapshot that was made later.
-            Err(NamespaceError::Table(TableError::SnapshotRemoved)) => {
-                namespace.attributes(file.ino.today())?
-            }
-            found => found?,
+        let same_inode = match self.same_inode(file)? {
+            Some((then, ContentChange::Changed)) => Some(then),
+            None => None,
+            found => return Ok(found),
         };
-        // After a rollback, another file may have got the number.
-        let same_inode = same_inode.filter(|found| is_regular(found) && found.btime == file.btime);
-        if let Some(then) = same_inode {
-            let change = self
-                .writes
-                .compare(file, &then, namespace.applied_sequence())?;
-            if change != ContentChange::Changed {
-                return Ok(Some((then, change)));
-            }
-        }
         // The name comes first, because the inode may have been the half-written temporary file of an editor.
         let name = path.file_name().unwrap_or_default().as_encoded_bytes();
         let mut same_name = namespace.lookup(parent.today(), name)?.filter(is_regular);

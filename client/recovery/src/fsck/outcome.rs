@@ -3,6 +3,7 @@
 use super::FsckReport;
 use super::snapshots::UnreadableVersions;
 use crate::restore::RestoreReport;
+use crate::restore::earlier_states::{EarlierFinds, LostParts};
 use serde::Serialize;
 
 /// The output of `qsfs fsck --json`.
@@ -26,4 +27,10 @@ pub struct FsckOutcome {
     pub damaged_datafiles: Vec<u64>,
     /// The part of `damaged_datafiles` of which files use bytes that no record describes.
     pub unrecorded_datafiles: Vec<u64>,
+    /// Where the files use the lost chunks.
+    #[serde(skip)]
+    pub lost_parts: LostParts,
+    /// What the earlier states of the given mirrors have of these parts.
+    #[serde(skip)]
+    pub earlier: EarlierFinds,
 }

@@ -3,7 +3,10 @@
 use qsfs_fs::namespace::{FileExtent, Ino, Namespace, NamespaceError};
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsString;
 use std::ops::Range;
+use std::os::unix::ffi::OsStringExt as _;
+use std::path::PathBuf;
 
 /// The most files that are looked up in the snapshots. Each costs some lookups in every snapshot.
 const FILES_MAX: usize = 10_000;
@@ -20,14 +23,14 @@ pub struct UnreadableVersions {
 
 /// The files that use or have used lost bytes, each with a range that covers these bytes.
 #[derive(Default)]
-pub(super) struct HitFiles {
+pub(crate) struct HitFiles {
     ranges: BTreeMap<Ino, Range<u64>>,
     /// Whether there are more than [`FILES_MAX`] of them.
-    pub(super) is_cut: bool,
+    pub(crate) is_cut: bool,
 }
 
 impl HitFiles {
-    pub(super) fn add(&mut self, ino: Ino, extent: &FileExtent) {
+    pub(crate) fn add(&mut self, ino: Ino, extent: &FileExtent) {
         let range = self.ranges.entry(ino).or_insert(extent.start..extent.end());
         *range = range.start.min(extent.start)..range.end.max(extent.end());
         if self.ranges.len() > FILES_MAX {
@@ -36,19 +39,17 @@ impl HitFiles {
         }
     }
 
-    /// Returns the paths of those versions of the files that snapshots have, and that use lost bytes.
-    pub(super) fn in_snapshots(
+    /// Returns the paths of those versions of the files that snapshots have, and that use lost bytes. Each comes with
+    /// the names of these snapshots, the oldest first.
+    pub(crate) fn versions(
         &self,
         namespace: &Namespace,
         is_lost: &dyn Fn(&FileExtent) -> bool,
-    ) -> Result<Vec<UnreadableVersions>, NamespaceError> {
+    ) -> Result<Vec<(PathBuf, Vec<OsString>)>, NamespaceError> {
         let mut names = BTreeMap::new();
         let mut unreadable = BTreeSet::new();
         for snapshot in namespace.snapshots()?.iter().filter(|one| !one.removed) {
-            names.insert(
-                snapshot.number,
-                String::from_utf8_lossy(&snapshot.name).into_owned(),
-            );
+            names.insert(snapshot.number, OsString::from_vec(snapshot.name.clone()));
             for (ino, range) in &self.ranges {
                 let version = ino.in_snapshot(snapshot.number);
                 if has_extent(namespace, version, range.clone(), is_lost)? {
@@ -57,11 +58,24 @@ impl HitFiles {
             }
         }
         let paths = namespace.paths_in_snapshots(&unreadable)?.into_iter();
-        let named = paths.map(|(path, numbers)| UnreadableVersions {
+        let named = |numbers: BTreeSet<u64>| numbers.iter().map(|one| names[one].clone()).collect();
+        Ok(paths
+            .map(|(path, numbers)| (path, named(numbers)))
+            .collect())
+    }
+
+    /// Like [`Self::versions`], for a report.
+    pub(super) fn in_snapshots(
+        &self,
+        namespace: &Namespace,
+        is_lost: &dyn Fn(&FileExtent) -> bool,
+    ) -> Result<Vec<UnreadableVersions>, NamespaceError> {
+        let versions = self.versions(namespace, is_lost)?.into_iter();
+        let shown = versions.map(|(path, names)| UnreadableVersions {
             path: path.display().to_string(),
-            snapshots: numbers.iter().map(|number| names[number].clone()).collect(),
+            snapshots: Vec::from_iter(names.iter().map(|name| name.display().to_string())),
         });
-        Ok(named.collect())
+        Ok(shown.collect())
     }
 }
 

@@ -5,10 +5,12 @@ use super::{FsckOptions, FsckProgress, FsckReport};
 use crate::restore::shard_report;
 use futures::stream::{self, Stream, StreamExt, TryStreamExt};
 use parking_lot::Mutex;
+use qsfs_fs::namespace::FileExtent;
 use qsfs_link::Class;
 use qsfs_proto::api::{Mutation, ShardReport};
 use qsfs_shards::{PieceFault, ShardClients, StoredObject, StripeHealth};
 use qsfs_volume::error::MountError;
+use qsfs_volume::internal::{ContentFaults, report_contents};
 use qsfs_volume::push::COMMIT_DEADLINE;
 use qsfs_volume::push::policy::meets_policy;
 use qsfs_volume::push::transfer::TransferContext;
@@ -52,6 +54,20 @@ impl BadStripe {
             .is_some()
     }
 
+    /// Returns the parts of an extent in this datafile that cannot be read.
+    pub(super) fn lost_parts(&self, extent: &FileExtent) -> Vec<FileExtent> {
+        let chunk_bytes = u64::from(self.record.chunk_bytes);
+        let end = extent.offset + extent.bytes;
+        let chunks = self
+            .lost
+            .range(extent.offset / chunk_bytes..end.div_ceil(chunk_bytes));
+        let chunks = Vec::from_iter(chunks.copied());
+        let runs = chunks.chunk_by(|one, next| one + 1 == *next);
+        let bytes = |run: &[u64]| run[0] * chunk_bytes..(run[run.len() - 1] + 1) * chunk_bytes;
+        runs.filter_map(|run| extent.stored_in(&bytes(run)))
+            .collect()
+    }
+
     /// Returns reports for the missing and corrupt shards. Unreachable backends are skipped.
     fn reports(&self) -> impl Iterator<Item = ShardReport> {
         self.shards
@@ -75,8 +91,7 @@ impl BadStripe {
                 .then(|| "it is below the policy".to_owned()),
         );
         parts.extend(self.has_wrong_parity.then(|| {
-            "its parity is wrong, so the loss of a disk may cost it. `qsfs key rotate` and `qsfs key reencrypt` store \
-             all data anew".to_owned()
+            "its parity does not fit its data, so the loss of a disk may cost it".to_owned()
         }));
         parts.extend(
             (!self.lost.is_empty())
@@ -108,6 +123,19 @@ pub(super) async fn recorded_sizes(
 ) -> Result<BTreeMap<DatafileId, u64>, MountError> {
     let sizes = records(context).map_ok(|record| (record.datafile, record.plain_bytes));
     sizes.try_collect().await
+}
+
+async fn listed_as_lost(context: &TransferContext) -> Result<BTreeSet<DatafileId>, MountError> {
+    let mut lost = BTreeSet::<DatafileId>::new();
+    loop {
+        let first = lost.last().map_or(DatafileId(0), |last| last.next());
+        let page = context.cluster.lost_records(context.volume, first).await;
+        let page = page.map_err(MountError::metad("list the lost datafiles"))?;
+        if page.is_empty() {
+            return Ok(lost);
+        }
+        lost.extend(page.iter().map(|record| record.datafile));
+    }
 }
 
 /// Chooses `percent` percent of the datafiles, rounded up. With the same seed, the choice hardly changes when datafiles
@@ -157,6 +185,8 @@ pub(super) struct StripeChecker<'a> {
     reading: Semaphore,
     /// The sizes of the datafiles that were read because they are damaged.
     damaged: Mutex<BTreeMap<DatafileId, u64>>,
+    /// The datafiles that metad lists as lost.
+    listed: Mutex<BTreeSet<DatafileId>>,
 }
 
 impl<'a> StripeChecker<'a> {
@@ -166,6 +196,7 @@ impl<'a> StripeChecker<'a> {
             options,
             reading: Semaphore::new(STRIPES_MAX),
             damaged: Mutex::default(),
+            listed: Mutex::default(),
         }
     }
 
@@ -185,6 +216,7 @@ impl<'a> StripeChecker<'a> {
     ) -> Result<BTreeMap<DatafileId, BadStripe>, MountError> {
         let cluster = &self.context.cluster;
         let clients = self.clients().await?;
+        *self.listed.lock() = listed_as_lost(self.context).await?;
         let mut sizes = recorded_sizes(self.context).await?;
         let read = sample(&sizes, self.options.read_percent, progress.sample_seed);
         report.datafiles = sizes.len() as u64;
@@ -198,7 +230,8 @@ impl<'a> StripeChecker<'a> {
                 .shards
                 .iter()
                 .any(|shard| shard.state != ShardState::Stored);
-            ready(is_reported || sizes.contains_key(&record.datafile))
+            let is_listed = self.listed.lock().contains(&record.datafile);
+            ready(is_reported || is_listed || sizes.contains_key(&record.datafile))
         });
         let mut bad = self
             .check_all(&clients, unchecked, done_bytes..all_bytes, &read, progress)
@@ -252,9 +285,8 @@ impl<'a> StripeChecker<'a> {
                     .await;
                 sent.map_err(MountError::metad("report bad shards"))?;
             }
-            if bad
-                .values()
-                .all(|stripe| !stripe.lost.is_empty() || stripe.has_wrong_parity)
+            // Agents re-encode a stripe with wrong parity, because it was reported when it was read.
+            if bad.values().all(|stripe| !stripe.lost.is_empty())
                 || changed_at.elapsed() > REPAIR_STALL_MAX
             {
                 break;
@@ -349,7 +381,9 @@ impl<'a> StripeChecker<'a> {
             return (Vec::new(), lost, false);
         };
         let shards: Vec<_> = health.bad_shards().collect();
-        if needs_corrupt_shard(record, &shards) {
+        let may_be_undecryptable = self.listed.lock().contains(&record.datafile)
+            && health.can_read(0..record.object_bytes);
+        if may_be_undecryptable || needs_corrupt_shard(record, &shards) {
             self.damaged
                 .lock()
                 .insert(record.datafile, record.plain_bytes);
@@ -394,6 +428,18 @@ impl<'a> StripeChecker<'a> {
                 }
             }
         }
-        (shards, lost, health.has_wrong_parity())
+        let faults = ContentFaults {
+            is_undecryptable: !lost.is_empty(),
+            has_wrong_parity: health.has_wrong_parity(),
+        };
+        // Only a client finds these faults. A check of all shards also ends a report that was wrong.
+        let is_news = match faults == ContentFaults::default() {
+            true => shards.is_empty() && self.listed.lock().contains(&record.datafile),
+            false => health.can_read(0..record.object_bytes),
+        };
+        if is_news {
+            report_contents(self.context.cluster.as_ref(), record, faults).await;
+        }
+        (shards, lost, faults.has_wrong_parity)
     }
 }

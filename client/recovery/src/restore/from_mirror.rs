@@ -28,6 +28,9 @@ const COMMIT_RECORDS: usize = 256;
 const COMMIT_BYTES: u64 = 4 << 20;
 const COMMIT_EVERY: Duration = Duration::from_secs(2);
 
+/// How often an object is read from the mirror if it keeps changing in memory.
+const ATTEMPTS_MAX: usize = 4;
+
 /// What one run has done.
 #[derive(Debug, Default)]
 pub struct RecoveredDatafiles {
@@ -189,9 +192,15 @@ async fn copy(
     import: &VolumeImport,
     copies: &OutsideCopies<'_>,
 ) -> Result<EncodingRecord, RestoreError> {
-    let object = gather(copies, WantedObject::Named(name))
-        .await?
-        .swap_remove(0);
-    let (header, spool) = object.into_whole()?;
-    Ok(import.store(&header, spool).await?)
+    let mut attempts = 1..ATTEMPTS_MAX;
+    loop {
+        let object = gather(copies, WantedObject::Named(name))
+            .await?
+            .swap_remove(0);
+        let (header, spool) = object.into_whole()?;
+        match import.store(&header, spool).await {
+            Err(error) if error.is_memory_error() && attempts.next().is_some() => {}
+            stored => return Ok(stored?),
+        }
+    }
 }

@@ -29,6 +29,16 @@ impl VolumeMirror {
         };
         volume.earlier_in_mirror = Some(Box::new(EarlierMirrorStates { mirror, open }));
     }
+
+    /// Opens a state for the files of a later one. It replaces the whole directory of this mirror. Blocks.
+    pub(crate) async fn open_earlier(&self, state: StateFile) -> Result<EarlierFiles, DiskError> {
+        Namespace::reset(&self.scratch)?;
+        std::fs::create_dir(&self.scratch).map_err(DiskError::io("create", &self.scratch))?;
+        let (volume, _) = Box::pin(self.open_state(&[state], false)).await?;
+        // The journals between the two states are not read, so only its attributes say whether a file has changed.
+        let writes = LaterWrites::create(&self.scratch.join("writes"), u64::MAX)?;
+        Ok(EarlierFiles { volume, writes })
+    }
 }
 
 impl EarlierMirrorStates {
@@ -46,16 +56,12 @@ impl EarlierMirrorStates {
         let Some(file) = complete.filter(|file| *file != open) else {
             return Ok(None);
         };
-        Namespace::reset(&mirror.scratch)?;
-        std::fs::create_dir(&mirror.scratch).map_err(DiskError::io("create", &mirror.scratch))?;
-        let (volume, _) = Box::pin(mirror.open_state(&[file], false)).await?;
-        // The journals between the two states are not read, so only its attributes say whether a file has changed.
-        let writes = LaterWrites::create(&mirror.scratch.join("writes"), u64::MAX)?;
+        let files = mirror.open_earlier(file).await?;
         let state = CompleteState {
-            journal: volume.head.0,
-            changed_ms: volume.changed_ms,
+            journal: files.volume.head.0,
+            changed_ms: files.volume.changed_ms,
             mirror_state: Some(file.number),
         };
-        Ok(Some((state, EarlierFiles { volume, writes })))
+        Ok(Some((state, files)))
     }
 }

@@ -33,6 +33,10 @@ impl MirrorSet {
         }));
     }
 
+    pub(crate) const fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
     /// Returns each mirror, with the others behind it. `scratch` must be a private directory, and must exist for as
     /// long as an opened state is used.
     pub fn members(&self, scratch: &Path) -> Vec<VolumeMirror> {
