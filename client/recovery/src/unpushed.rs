@@ -34,6 +34,7 @@ use qsfs_volume::store::layout::{DatafileName, Stage, StateDir};
 use qsfs_volume::store::open::names_in;
 use qsfs_zstor::id::{DatafileId, Stream};
 use source::ContentSource;
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -75,6 +76,17 @@ impl Unpushed {
         kept: UnpushedEpoch,
         scratch: &Path,
     ) -> Result<Self, MountError> {
+        Self::load_with_lost(media, state, (kept, &BTreeSet::new()), scratch)
+    }
+
+    /// Like [`Self::load`], and also finds the files that use these committed datafiles, whose records are gone.
+    #[doc(hidden)]
+    pub fn load_with_lost(
+        media: &Arc<dyn Media>,
+        state: &StateDir,
+        (kept, lost): (UnpushedEpoch, &BTreeSet<DatafileId>),
+        scratch: &Path,
+    ) -> Result<Self, MountError> {
         let names = names_in(media, &kept.dir)?;
         let metas = |which: fn(&DatafileName) -> bool| -> Vec<MetaDatafile> {
             let of_stream = names.iter().filter(|name| name.stream == Stream::Meta);
@@ -103,7 +115,7 @@ impl Unpushed {
                 Ok(())
             });
         }
-        let changed = changes.find(&namespace, &source)?;
+        let changed = changes.find(&namespace, (&source, lost), &mut damage)?;
         let options = FileSystemOptions {
             read_only: true,
             control_socket: None,

@@ -21,9 +21,11 @@ use qsfs_volume::error::MountError;
 use qsfs_volume::internal::INCOMPLETE_SUFFIX;
 use qsfs_volume::kit::RecoveryKit;
 use qsfs_volume::state::{ClientFile, StateLock, lock};
-use qsfs_volume::store::layout::StateDir;
-use qsfs_zstor::id::DatafileId;
+use qsfs_volume::store::layout::{Stage, StateDir};
+use qsfs_volume::store::open::names_in;
+use qsfs_zstor::id::{DatafileId, Stream};
 use serde_json::{Value, json};
+use std::collections::BTreeSet;
 use std::fs::Permissions;
 use std::io::Write;
 use std::os::unix::fs::PermissionsExt as _;
@@ -31,6 +33,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use tempfile::TempDir;
 use tokio::runtime::Handle;
+
+const RECORDS_PER_REQUEST: usize = 256;
 
 /// Arguments of `qsfs cache export`.
 #[derive(Debug, Args)]
@@ -76,16 +80,26 @@ pub(crate) async fn run(
         }
     };
     let media: Arc<dyn Media> = Arc::new(DiskMedia);
-    let (kept, unmounted) = kept(&media, &state).await?;
+    // If the cluster does not answer, the search for stranded data on the backends warns of that.
+    let lost = last_copies(&media, &state, cluster)
+        .await
+        .unwrap_or_default();
+    let (kept, unmounted) = kept(&media, &state, !lost.is_empty()).await?;
     let mut found = Vec::new();
     for kept in kept {
         let scratch = private_scratch()?;
-        let media = Arc::clone(&media);
-        let state = state.clone();
-        let names = scratch.path().to_owned();
-        let load = move || anyhow::Ok(Unpushed::load(&media, &state, kept, &names)?);
+        let lost = if kept.aside { &BTreeSet::new() } else { &lost };
+        let names = scratch.path();
+        let load = || {
+            anyhow::Ok(Unpushed::load_with_lost(
+                &media,
+                &state,
+                (kept, lost),
+                names,
+            )?)
+        };
         found.push(EpochExport {
-            unpushed: tokio::task::spawn_blocking(load).await??,
+            unpushed: tokio::task::block_in_place(load)?,
             journal: None,
             exported: None,
             _scratch: scratch,
@@ -303,12 +317,44 @@ async fn note_exported(
     }
 }
 
+/// Returns the cached datafiles without a record, if the files of the volume use any such datafile.
+async fn last_copies(
+    media: &Arc<dyn Media>,
+    state: &StateDir,
+    cluster: &ClusterChoice,
+) -> anyhow::Result<BTreeSet<DatafileId>> {
+    let mut cached = names_in(media, &state.datafiles())?;
+    cached.retain(|name| (name.stream, name.stage) == (Stream::Data, Stage::Pushed));
+    let cached = Vec::from_iter(cached.iter().map(|name| name.id));
+    let mut lost = BTreeSet::new();
+    if cached.is_empty() {
+        return Ok(lost);
+    }
+    let (connection, kit) = qsfs_admin::stranded::connect_in(cluster, state)?;
+    let metad = connection.client();
+    let name = metad.volume_by_id(kit.volume_id).await?.name;
+    let volumes = metad.status().await?.volumes;
+    if volumes
+        .iter()
+        .any(|one| one.name == name.as_str() && one.unrecorded > 0)
+    {
+        lost.extend(&cached);
+        for page in cached.chunks(RECORDS_PER_REQUEST) {
+            for record in metad.records(kit.volume_id, page).await? {
+                lost.remove(&record.datafile);
+            }
+        }
+    }
+    Ok(lost)
+}
+
 /// Finds unpushed data, and locks the state directory so that no mount starts meanwhile. Data of a running
 /// mount that may still push is skipped. A fenced mount does not change its data any more, so it is included
 /// without the lock.
 async fn kept(
     media: &Arc<dyn Media>,
     state: &StateDir,
+    has_last_copies: bool,
 ) -> anyhow::Result<(Vec<UnpushedEpoch>, Option<StateLock>)> {
     let Some(client) = ClientFile::load(state)? else {
         bail!(
@@ -329,7 +375,12 @@ async fn kept(
         },
     };
     if in_place {
-        kept.extend(kept_in_place(media, state, client.epoch())?);
+        let cache = has_last_copies.then(|| UnpushedEpoch {
+            epoch: client.epoch(),
+            dir: state.datafiles(),
+            aside: false,
+        });
+        kept.extend(kept_in_place(media, state, client.epoch())?.or(cache));
     }
     Ok((kept, unmounted))
 }

@@ -1,18 +1,22 @@
 //! Finds the files and directories that unpushed journals have changed, and their final paths.
 //!
 //! A recovery of metad can lose the record of a datafile but keep its journal. Files with contents in such a datafile
-//! count as changed too.
+//! count as changed too, and so do the versions that only snapshots have.
 
 use super::ChangedFile;
 use super::source::ContentSource;
+use crate::fsck::snapshots::HitFiles;
+use qsfs_fs::filesystem::snapshots::SNAPSHOTS_NAME;
 use qsfs_fs::namespace::{
-    Action, Attributes, Ino, Namespace, NamespaceEntry, NamespaceError, Operation, RenameMode,
+    Action, Attributes, FileExtent, Ino, Namespace, NamespaceEntry, NamespaceError, Operation,
+    Owner, RenameMode,
 };
 use qsfs_zstor::id::DatafileId;
 use std::collections::BTreeSet;
+use std::ffi::OsStr;
 use std::ops::ControlFlow;
-use std::os::unix::ffi::OsStringExt;
-use std::path::PathBuf;
+use std::os::unix::ffi::{OsStrExt, OsStringExt};
+use std::path::{Path, PathBuf};
 
 /// Inodes and names that the journals have changed.
 #[derive(Debug, Default)]
@@ -102,14 +106,17 @@ impl JournalChanges {
         }
     }
 
-    /// Finds all changed files that still have a name, sorted by path.
+    /// Finds all changed files that still have a name, sorted by path. `lost` are committed datafiles whose records
+    /// are gone. What is left out is added to `damage`.
     pub(super) fn find(
         &self,
         namespace: &Namespace,
-        source: &ContentSource,
+        (source, lost): (&ContentSource, &BTreeSet<DatafileId>),
+        damage: &mut Vec<String>,
     ) -> Result<Vec<ChangedFile>, NamespaceError> {
         let mut unrecorded = BTreeSet::new();
-        for id in source.sealed().filter(|id| !self.datafiles.contains(id)) {
+        let sealed = source.sealed().filter(|id| !self.datafiles.contains(id));
+        for id in sealed.chain(lost.iter().copied()) {
             if namespace.live_bytes(id)? > 0 {
                 unrecorded.insert(id);
             }
@@ -138,18 +145,93 @@ impl JournalChanges {
                         .iter()
                         .any(|extent| unrecorded.contains(&extent.datafile))
                 {
-                    let remote = extents
-                        .iter()
-                        .filter(|extent| !source.is_local(extent.datafile));
-                    changed.push(ChangedFile {
-                        path,
-                        attributes,
-                        remote_bytes: remote.map(|extent| extent.bytes).sum(),
-                    });
+                    changed.push(changed_file(path, attributes, &extents, source));
                 }
             }
+        }
+        if !unrecorded.is_empty() {
+            changed.extend(in_snapshots(namespace, (source, &unrecorded), damage)?);
         }
         changed.sort_by(|a, b| a.path.cmp(&b.path));
         Ok(changed)
     }
+}
+
+fn changed_file(
+    path: PathBuf,
+    attributes: Attributes,
+    extents: &[FileExtent],
+    source: &ContentSource,
+) -> ChangedFile {
+    let remote = extents
+        .iter()
+        .filter(|extent| !source.is_local(extent.datafile));
+    ChangedFile {
+        path,
+        attributes,
+        remote_bytes: remote.map(|extent| extent.bytes).sum(),
+    }
+}
+
+/// Finds the versions of files that use these datafiles and that only snapshots have, each in its newest snapshot.
+fn in_snapshots(
+    namespace: &Namespace,
+    (source, datafiles): (&ContentSource, &BTreeSet<DatafileId>),
+    damage: &mut Vec<String>,
+) -> Result<Vec<ChangedFile>, NamespaceError> {
+    let is_wanted = |extent: &FileExtent| datafiles.contains(&extent.datafile);
+    let mut hit = HitFiles::default();
+    namespace.references(&mut |owner, extent| {
+        if let Owner::Snapshot(former) = owner
+            && is_wanted(extent)
+        {
+            hit.add(former.ino, extent);
+        }
+        ControlFlow::Continue(())
+    })?;
+    if hit.is_cut {
+        let text = "too many files of snapshots use data that only this machine has. Mount the volume here for \
+                    writing, which pushes that data again";
+        damage.push(text.to_owned());
+    }
+    let mut versions = Vec::new();
+    let mut seen = BTreeSet::new();
+    for (path, snapshots) in hit.versions(namespace, &is_wanted)? {
+        for snapshot in snapshots.iter().rev() {
+            let path = Path::new(OsStr::from_bytes(SNAPSHOTS_NAME))
+                .join(snapshot)
+                .join(&path);
+            if let Some(file) = lookup(namespace, &path)?
+                && seen.insert((file.ino.today(), file.ctime))
+            {
+                versions.push(changed_file(
+                    path,
+                    file,
+                    &namespace.extents_of(file.ino)?,
+                    source,
+                ));
+            }
+        }
+    }
+    Ok(versions)
+}
+
+/// Looks a path up, which may lead into a snapshot.
+pub(super) fn lookup(
+    namespace: &Namespace,
+    path: &Path,
+) -> Result<Option<Attributes>, NamespaceError> {
+    let mut names = path.iter().map(OsStr::as_bytes);
+    let present = namespace.lookup_path(path)?;
+    if present.is_some() || names.next() != Some(SNAPSHOTS_NAME) {
+        return Ok(present);
+    }
+    let (name, snapshots) = (names.next(), namespace.snapshots()?);
+    let snapshot = snapshots
+        .iter()
+        .find(|one| !one.removed && Some(&one.name[..]) == name);
+    let root = Ino::ROOT.in_snapshot(snapshot.map_or(0, |one| one.number));
+    names.try_fold(namespace.attributes(root)?, |parent, name| {
+        parent.map_or(Ok(None), |parent| namespace.lookup(parent.ino, name))
+    })
 }

@@ -151,7 +151,7 @@ impl Export<'_> {
         let to = self.target.join(path);
         match DirBuilder::new().mode(0o700).create(&to) {
             Ok(()) => {
-                let found = self.from.filesystem.namespace().lookup_path(path);
+                let found = super::changes::lookup(self.from.filesystem.namespace(), path);
                 let attributes = found.map_err(FsError::from)?.ok_or(FsError::NotFound)?;
                 self.made.push((path.to_owned(), attributes));
                 self.done.written += 1;
