@@ -334,6 +334,8 @@ impl Copier {
             damage = Some(found);
         }
         if let Some(damage) = &damage {
+            self.complete_parts(self.options.check.unwrap_or(CheckDepth::Sample))
+                .await;
             self.end_check(damage);
         }
         self.note_choices().await?;

@@ -108,6 +108,9 @@ pub enum MirrorError {
     /// The pieces of a shard have correct checksums, but are not what the writer has stored.
     #[error("shard {0} differs from its record")]
     WrongShard(usize),
+    /// The file with this path has not reached the target as it was read.
+    #[error("{0} changed in memory while it was written; test the memory of this machine")]
+    ChangedInMemory(String),
     /// No state was completed in many attempts.
     #[error(
         "no state gets complete, because the volume replaces its data faster than it is copied; raise --upload-limit, \
@@ -140,6 +143,7 @@ impl MirrorError {
             | Self::Lost { .. }
             | Self::WrongShard(_) => ErrorKind::DataUnavailable,
             Self::Unplugged { .. }
+            | Self::ChangedInMemory(_)
             | Self::SystemDiskFull(_)
             | Self::Full(_)
             | Self::Io { .. }

@@ -21,4 +21,5 @@ mod format;
 #[doc(hidden)]
 pub mod internal;
 mod mirror;
+mod sent_parts;
 mod target;

@@ -5,6 +5,7 @@ use crate::format::catalog::Catalog;
 use crate::format::object::{HASH_BYTES, MirroredDatafile};
 use crate::format::state::{DatafileList, MirrorState, StateCopy, StateFile, TextHash, parse_list};
 use crate::format::{LISTS_DIR, OBJECTS_DIR, README_FILE, STATES_DIR};
+use crate::sent_parts::SentParts;
 use crate::target::fault::FaultCause;
 use crate::target::{Contents, MirrorPlace, Target};
 use bytes::Bytes;
@@ -326,8 +327,17 @@ impl Mirror {
         contents: Contents<'_>,
     ) -> Result<(), MirrorError> {
         self.withheld.lock().remove(&object);
-        let file = contents.map_ok(move |part| object.convert(part)).boxed();
-        self.target.put(&object.path(), object.bytes(), file).await
+        let sent = Mutex::new(SentParts::new(object));
+        let file = contents
+            .map_ok(move |part| object.convert(part))
+            .inspect_ok(|part| sent.lock().add(part.clone()));
+        self.target
+            .put(&object.path(), object.bytes(), file.boxed())
+            .await?;
+        match sent.into_inner().have_their_hash() {
+            true => Ok(()),
+            false => Err(MirrorError::ChangedInMemory(object.path())),
+        }
     }
 
     pub(crate) async fn put_text(&self, path: &str, text: String) -> Result<(), MirrorError> {

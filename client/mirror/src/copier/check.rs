@@ -19,7 +19,7 @@ use std::collections::{BTreeMap, BTreeSet};
 const READS_MAX: usize = 8;
 /// A sample ends when it has found so many objects, or so many bytes, intact since the last damaged one.
 const SAMPLE_OBJECTS: u64 = 16;
-const SAMPLE_BYTES: u64 = 128 << 20;
+pub(super) const SAMPLE_BYTES: u64 = 128 << 20;
 
 /// What states need and the mirror does not have intact.
 #[derive(Debug, Default)]

@@ -10,6 +10,7 @@ use crate::format::object::MirroredDatafile;
 use crate::format::state::StateFile;
 use qsfs_proto::internal::MirrorReport;
 use qsfs_proto::units::counted;
+use rand::seq::SliceRandom as _;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Datafiles that the cluster has lost, each with the offset of a lost byte in its object.
@@ -49,6 +50,24 @@ impl Copier {
         self.copy_available(parts).await
     }
 
+    /// Adds to the parts of lost datafiles what the cluster can deliver by now. A sample takes some at random.
+    pub(super) async fn complete_parts(&mut self, depth: CheckDepth) {
+        let parts = self.left_out.keys().map(|object| object.twin());
+        let mut parts = Vec::from_iter(parts.filter(|part| self.holdings.has(part)));
+        parts.shuffle(&mut rand::rng());
+        let mut bytes = 0;
+        for part in parts {
+            if depth == CheckDepth::Sample && bytes >= super::check::SAMPLE_BYTES {
+                break;
+            }
+            bytes += part.bytes();
+            // A locked bucket refuses that, and keeps what it has.
+            if let Err(error) = self.copy_from_cluster(part).await {
+                tracing::debug!(%part, %error, "cannot add to the part of a lost datafile");
+            }
+        }
+    }
+
     /// Says what the newest state lacks, if anything.
     pub(super) fn describe_gaps(&self) -> Option<String> {
         let Some(first) = self.left_out.keys().next() else {
@@ -85,14 +104,14 @@ impl Copier {
         }
     }
 
-    /// Whether the files use datafiles without a record. No state names these as a gap, so any earlier state may have
-    /// their last copy.
-    async fn lacks_records(&self) -> Result<bool, MirrorError> {
+    /// Whether the files use datafiles that have no record, or do not decrypt. No state names these as a gap, so any
+    /// earlier state may have their last copy.
+    async fn has_unnamed_gaps(&self) -> Result<bool, MirrorError> {
         let metad = &self.source.metad;
         let name = metad.volume_by_id(self.mirror.volume).await?.name;
         let volumes = metad.status().await?.volumes;
         let volume = volumes.iter().find(|one| one.name == name.as_str());
-        Ok(volume.is_none_or(|volume| volume.unrecorded > 0))
+        Ok(volume.is_none_or(|volume| volume.unrecorded + volume.undecryptable > 0))
     }
 
     /// Returns the states that must stay because of a gap. `expired` is sorted.
@@ -104,7 +123,7 @@ impl Copier {
         if expired.is_empty() {
             return Ok(kept);
         }
-        if self.lacks_records().await? {
+        if self.has_unnamed_gaps().await? {
             return Ok(expired.iter().copied().collect());
         }
         let files: Vec<_> = self.holdings.catalog.states.keys().rev().copied().collect();

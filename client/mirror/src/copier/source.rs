@@ -2,6 +2,7 @@
 
 use crate::error::MirrorError;
 use crate::format::object::MirroredDatafile;
+use crate::mirror::Mirror;
 use crate::target::Contents;
 use bytes::Bytes;
 use futures::stream::{self, StreamExt};
@@ -142,6 +143,19 @@ impl ObjectHashes {
     }
 }
 
+/// Replaces the long runs of zeros in `kept`, which stand for bytes that a disk has not delivered.
+fn fill_zeros(kept: Bytes, new: &[u8]) -> Bytes {
+    const RUN_BYTES_MIN: usize = 16;
+    let mut filled = Vec::with_capacity(kept.len());
+    for run in kept.chunk_by(|one, next| (*one == 0) == (*next == 0)) {
+        filled.extend_from_slice(match run[0] == 0 && run.len() >= RUN_BYTES_MIN {
+            true => &new[filled.len()..][..run.len()],
+            false => run,
+        });
+    }
+    filled.into()
+}
+
 fn unreadable(record: &EncodingRecord, reason: &impl ToString) -> MirrorError {
     MirrorError::Unreadable {
         count: 1,
@@ -153,10 +167,11 @@ fn unreadable(record: &EncodingRecord, reason: &impl ToString) -> MirrorError {
 /// Returns the file of a datafile: its object, and the hash of that. The shards in `avoided` are not used.
 ///
 /// A partial object has damaged pieces as they are, and zeros in place of missing ones. A reader accepts only the
-/// chunks that authenticate. Without its header, the object is of no use.
+/// chunks that authenticate. Without its header, the object is of no use. If `former` has an earlier partial
+/// object, only its zeros are replaced by unverified bytes.
 pub(super) fn contents<'a>(
     reader: &'a CiphertextReader,
-    object: MirroredDatafile,
+    (object, former): (MirroredDatafile, Option<&'a Mirror>),
     record: &'a EncodingRecord,
     avoided: &'a [usize],
 ) -> Result<Contents<'a>, MirrorError> {
@@ -183,7 +198,14 @@ pub(super) fn contents<'a>(
                     .clients
                     .read_damaged_ciphertext(record, start..start + bytes as u64)
                     .await;
-                let left = left.unwrap_or_else(|_| vec![0; bytes].into());
+                let mut left = left.unwrap_or_else(|_| vec![0; bytes].into());
+                if let Some(mirror) = former {
+                    let range = start..start + bytes as u64;
+                    match mirror.read_object(object, range, Some).await {
+                        Ok(kept) => left = fill_zeros(kept, &left),
+                        Err(error) => return Some(((shard, piece), Err(error))),
+                    }
+                }
                 let has_header =
                     start > 0 || ObjectHeader::names(&object.ids(record.volume), &left);
                 has_header.then_some(left).ok_or(lost)

@@ -22,6 +22,9 @@ const MANY_DATAFILES: usize = 500_000;
 /// A pass ends when so many datafiles in a row cannot be read, because the backends are probably out of reach.
 const UNREADABLE_IN_A_ROW_MAX: u64 = 64;
 
+/// How often a datafile is uploaded if it keeps changing in memory.
+const ATTEMPTS_MAX: usize = 4;
+
 /// What has become of the datafiles of one pass.
 #[derive(Debug, Default)]
 struct TransferOutcome {
@@ -160,6 +163,23 @@ impl Copier {
 
     /// Uploads one datafile. Returns false if the cluster no longer has it.
     async fn copy(&self, datafile: MirroredDatafile) -> Result<bool, MirrorError> {
+        let mut attempts = 1..ATTEMPTS_MAX;
+        loop {
+            match self.copy_from_any(datafile).await {
+                Err(error @ MirrorError::ChangedInMemory(_)) => {
+                    tracing::error!("{error}");
+                    if attempts.next().is_none() {
+                        // The next run would take the file for a good one.
+                        self.mark_damaged(datafile).await?;
+                        return Err(error);
+                    }
+                }
+                copied => return copied,
+            }
+        }
+    }
+
+    async fn copy_from_any(&self, datafile: MirroredDatafile) -> Result<bool, MirrorError> {
         let copied = self.copy_from_cluster(datafile).await;
         let is_unavailable = matches!(
             copied,
@@ -171,7 +191,10 @@ impl Copier {
         copied
     }
 
-    async fn copy_from_cluster(&self, datafile: MirroredDatafile) -> Result<bool, MirrorError> {
+    pub(super) async fn copy_from_cluster(
+        &self,
+        datafile: MirroredDatafile,
+    ) -> Result<bool, MirrorError> {
         let lost = || MirrorError::Lost {
             datafile: datafile.id,
             offset: 0,
@@ -193,7 +216,9 @@ impl Copier {
             {
                 return Err(error);
             }
-            let file = contents(&clients, datafile, &record, &avoided)?;
+            let former =
+                (datafile.is_partial() && self.holdings.has(&datafile)).then_some(&self.mirror);
+            let file = contents(&clients, (datafile, former), &record, &avoided)?;
             let error = match self.mirror.put_object(datafile, file).await {
                 Ok(()) => return Ok(true),
                 Err(MirrorError::WrongShard(shard)) if !avoided.contains(&shard) => {
