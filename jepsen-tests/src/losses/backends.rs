@@ -1,13 +1,13 @@
 //! Changes pieces on the backends without the knowledge of the metadata service.
 
 use super::ThreeLocations;
-use qsfs_proto::api::Volume;
+use qsfs_proto::api::{Mutation, Volume};
 use qsfs_proto::client::MetadClient;
 use qsfs_proto::context::Context;
 use qsfs_shards::ShardClients;
-use qsfs_zstor::codec::Stripe;
-use qsfs_zstor::id::{BackendId, ClientId, DatafileId, Stream};
-use qsfs_zstor::piece::PieceKey;
+use qsfs_zstor::codec::{ShardHashes, Stripe, StripeEncoder};
+use qsfs_zstor::id::{BackendId, ClientId, DatafileId, Salt, Stream};
+use qsfs_zstor::piece::{PIECE_HEADER_BYTES, PieceHeader, PieceKey, encode_piece};
 use qsfs_zstor::record::EncodingRecord;
 use tokio::runtime::Runtime;
 
@@ -88,6 +88,60 @@ impl Backends {
                 .await
         };
         self.runtime.block_on(set).expect("the socket takes writes");
+    }
+
+    /// Gives a datafile a stripe in which one bit of a shard has flipped before the hashes were made, as faulty memory
+    /// could do in earlier versions. The parity fits a flipped data shard. Returns the new record.
+    #[doc(hidden)]
+    pub fn seal_flip(&self, old: &EncodingRecord, shard: u32, row: u32) -> EncodingRecord {
+        const AT: usize = 300_000;
+        let reading = self.clients.read_ciphertext(old, 0..old.object_bytes, &[]);
+        let mut object = Vec::from(self.runtime.block_on(reading).expect("the object"));
+        let stripe = Stripe::of(old).expect("a valid record");
+        let stripe = stripe.reencoded(old.geometry, Salt::random(&mut rand::rng()));
+        let stripe = stripe.expect("the same geometry");
+        let index = |offset: u64| usize::try_from(offset).expect("the object is in memory");
+        let is_parity = shard as usize >= old.geometry.data();
+        if !is_parity {
+            object[index(stripe.layout().piece_offset(shard as usize, row)) + AT] ^= 1;
+        }
+        let read = |offset, buffer: &mut [u8]| {
+            buffer.copy_from_slice(&object[index(offset)..][..buffer.len()]);
+            Ok::<_, std::convert::Infallible>(())
+        };
+        let (encoder, mut hashes) = (StripeEncoder::new(stripe), ShardHashes::new(&stripe));
+        for piece in (0..encoder.rows())
+            .flat_map(|row| encoder.encode_row(row, read))
+            .flatten()
+        {
+            let key = piece.header.key();
+            let mut payload = piece.value[PIECE_HEADER_BYTES..].to_vec();
+            if is_parity && (key.shard, key.piece) == (shard, row) {
+                payload[AT] ^= 1;
+            }
+            let value = encode_piece(&stripe, key.shard, key.piece, &payload);
+            hashes.add(&PieceHeader::decode(&value).expect("a piece"));
+            self.set(old.shards[key.shard as usize].backend, key, value);
+        }
+        let backends = Vec::from_iter(old.shards.iter().map(|shard| shard.backend));
+        let record = stripe.record(&hashes.all().expect("all pieces"), &backends);
+        let record = EncodingRecord {
+            version: old.version,
+            ..record.expect("a backend for each shard")
+        };
+        let volume = self.runtime.block_on(self.metad.volume_by_id(old.volume));
+        self.mutate(Mutation::ReplaceRecord {
+            epoch: volume.expect("the volume").epoch,
+            record: record.clone(),
+        });
+        record
+    }
+
+    /// Sends a change to the metadata service as the admin.
+    #[doc(hidden)]
+    pub fn mutate(&self, mutation: Mutation) {
+        let applied = self.runtime.block_on(self.metad.mutate(mutation));
+        applied.expect("the admin may do that");
     }
 
     /// Deletes a piece of this record.

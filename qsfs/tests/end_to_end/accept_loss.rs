@@ -389,7 +389,8 @@ fn nothing_is_given_up_while_a_mirror_delivers_nothing_of_the_datafile() {
     assert_eq!(failing(&cluster, "mnt/.snapshots/kept"), [""; 0]);
 }
 
-/// The copier had saved a part of the datafile, so its loss was accepted although an earlier state had the files.
+/// The copier had saved a part of the datafile, so its loss was accepted although an earlier state had the files. No
+/// repair could use that state.
 #[test]
 fn files_that_a_mirror_has_from_before_a_compaction_are_not_given_up() {
     let Some(mut cluster) = patient_three_locations() else {
@@ -415,20 +416,14 @@ fn files_that_a_mirror_has_from_before_a_compaction_are_not_given_up() {
     });
     cluster.run("cache evict --all ~/mnt").ok();
     let (_, stripe) = backends.largest_data();
-    for shard in [0, 2] {
-        zero_sector(&cluster, |key| key == stripe.piece_key(shard, 0));
+    for (shard, row) in [(0, 0), (2, 0), (0, 1), (2, 1)] {
+        zero_sector(&cluster, |key| key == stripe.piece_key(shard, row));
     }
     check(&mut cluster, "--read-data --repair", 14);
     wait_for("a state with a gap", || {
         let copied = cluster.run("mirror files ~/usb");
         holds(copied.stdout.contains("an incomplete copy"), copied.stderr)
     });
-    cluster
-        .run(&format!(
-            "fsck files {KIT} --repair --from ~/usb --accept-loss --apply"
-        ))
-        .code_is(14)
-        .fails_naming(&["qsfs extract", "--without-copies"]);
     let extracted = cluster
         .run(&format!("extract {KIT} --from ~/usb --to ~/out d"))
         .ok();
@@ -437,6 +432,25 @@ fn files_that_a_mirror_has_from_before_a_compaction_are_not_given_up() {
         &["from the last complete state", "`--state 1`"],
     );
     cluster.shell("diff -r expected/d out/d");
+
+    // A file whose inode has changed may have other bytes in the mirror, even with its former size and mtime.
+    let lost = check(&mut cluster, "", 14)["unreadable_files"].take();
+    assert!(lost.as_array().unwrap().len() > 1, "{lost}");
+    let changed = lost[0].as_str().unwrap();
+    cluster.shell(&format!("chmod 600 mnt/{changed}"));
+    cluster.run("sync ~/mnt --allow-degraded");
+    let sources = "--repair --from ~/usb";
+    let left = check(&mut cluster, sources, 14);
+    assert_eq!(left["unreadable_files"], json!([changed]));
+    cluster
+        .run(&format!("fsck files {KIT} {sources} --accept-loss --apply"))
+        .code_is(14)
+        .fails_naming(&["qsfs extract --state 1", "--without-copies"]);
+    cluster.shell(&format!("rm mnt/{changed}; cp out/{changed} mnt/d/"));
+    cluster.run("sync ~/mnt --allow-degraded");
+    cluster.destroy("client");
+    cluster.mount();
+    cluster.shell("diff -r expected/d mnt/d");
 }
 
 /// The mirror got nothing of a datafile of which the cluster could still read half.
@@ -462,6 +476,12 @@ fn a_mirror_saves_the_only_shard_that_is_left() {
     });
     let lost = failing_in_mirror(&mut cluster, "half").len();
     assert!((20..=24).contains(&lost), "{lost}");
+
+    // A disk that failed while it was copied left zeros in the mirror for good.
+    cluster.shell("dd if=/dev/zero of=$(find usb -name 'partial-*' -size +5M) seek=100 count=500 conv=notrunc");
+    assert!(failing_in_mirror(&mut cluster, "less").len() > lost);
+    cluster.run("mirror files ~/usb --check=all");
+    assert_eq!(failing_in_mirror(&mut cluster, "again").len(), lost);
 }
 
 /// After a recovery that had found nothing of a datafile, the status was ok, the mirror deleted the last copy, and no

@@ -3,10 +3,13 @@
 use super::machine::MountMode;
 use super::{FOLLOWER, MixedSoak, SNAPSHOT};
 use crate::tree::files_below;
+use crate::wait::{holds, wait_for};
 use anyhow::ensure;
+use qsfs_proto::api::Mutation;
+use qsfs_proto::context::Context;
 use qsfs_volume::kit::RecoveryKit;
 use qsfs_zstor::codec::ObjectIds;
-use qsfs_zstor::id::Stream;
+use qsfs_zstor::id::{ClientId, DatafileId, Stream};
 use qsfs_zstor::piece::{PIECE_HEADER_BYTES, PieceHeader};
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -24,6 +27,7 @@ impl MixedSoak {
     pub(super) fn heal_from_mirror(&mut self) -> anyhow::Result<()> {
         self.sync();
         self.check_shards();
+        self.report_wrong_faults()?;
         let old: BTreeSet<_> = self
             .payloads()?
             .iter()
@@ -70,6 +74,34 @@ impl MixedSoak {
         self.mount(writer, MountMode::Standby)?;
         self.expect_writer(writer)?;
         self.expect_no_loss()
+    }
+
+    /// Says of two datafiles what a reader with faulty memory might say. The one is then re-encoded, and the other
+    /// report must end without harm.
+    fn report_wrong_faults(&self) -> anyhow::Result<()> {
+        let volume = RecoveryKit::load(&self.path(&self.kit))?.volume_id;
+        let context = Context::load(&self.cluster().data().join("cluster.toml"))?;
+        tokio::runtime::Runtime::new()?.block_on(async {
+            let metad = context.client(ClientId::random(&mut rand::rng()))?;
+            let records = metad.list_records(volume, None, DatafileId(0), 2).await?;
+            for (record, is_undecryptable) in records.iter().zip([true, false]) {
+                let report = Mutation::ReportContents {
+                    volume,
+                    datafile: record.datafile,
+                    salt: record.salt,
+                    is_undecryptable,
+                    has_wrong_parity: true,
+                };
+                metad.mutate(report).await?;
+            }
+            anyhow::Ok(())
+        })?;
+        wait_for("the end of the wrong reports", || {
+            let mut volumes = self.cluster().status()?.volumes;
+            volumes.retain(|one| one.name == self.name && one.undecryptable + one.to_reencode > 0);
+            holds(volumes.is_empty(), format!("{volumes:?}"))
+        });
+        Ok(())
     }
 
     /// Finds all pieces of the volume on the disks.

@@ -1,0 +1,139 @@
+//! Damage that has got into a stripe before its hashes, so that no scrub finds it.
+
+use crate::bad_sectors::failing;
+use crate::filled_cluster::assert_has;
+use crate::harness::patient_three_locations;
+use qsfs_jepsen_tests::losses::{Backends, ThreeLocations};
+use qsfs_jepsen_tests::wait::{holds, wait_for};
+use qsfs_proto::api::Mutation;
+use qsfs_zstor::record::EncodingRecord;
+
+const FSCK: &str = "fsck files --kit ~/files.kit";
+
+/// Pushes 40 files in one datafile, which a snapshot has too.
+pub(crate) fn with_files() -> Option<(ThreeLocations, Backends, EncodingRecord)> {
+    let mut cluster = patient_three_locations()?;
+    cluster.shell("mkdir expected/d; for n in $(seq 10 49); do head -c 150000 /dev/urandom > expected/d/$n; done");
+    cluster.shell("cp -r expected/d mnt/");
+    cluster.run("snapshot create ~/mnt kept").ok();
+    cluster.run("sync ~/mnt").ok();
+    let backends = Backends::of(&cluster);
+    let record = backends.largest_data().0;
+    Some((cluster, backends, record))
+}
+
+pub(crate) fn retain(cluster: &mut ThreeLocations) {
+    cluster.run("volume set files --retain 1d").ok();
+    wait_for("a retained state", || {
+        let output = cluster.run("fsck files --state 1");
+        holds(output.code == 0, output.stderr)
+    });
+}
+
+fn wait_for_undecryptable(cluster: &ThreeLocations, count: u64) {
+    cluster.wait_status("the number of undecryptable datafiles", |status| {
+        let volume = &status["volumes"][0];
+        volume["undecryptable"] == count && volume["unreadable"] == count
+    });
+}
+
+pub(crate) fn check_on_new_machine(cluster: &mut ThreeLocations) {
+    cluster.destroy("client");
+    cluster.mount();
+    for dir in ["mnt", "mnt/.snapshots/kept"] {
+        assert_eq!(failing(cluster, dir), [""; 0]);
+    }
+}
+
+/// A read failed for a whole MiB, the status stayed ok, and `--repair --from` ignored the intact mirror.
+#[test]
+fn a_read_reports_a_chunk_that_does_not_decrypt_and_a_mirror_heals_it() {
+    let Some((mut cluster, backends, record)) = with_files() else {
+        return;
+    };
+    cluster.run("mirror files ~/usb").ok();
+    cluster.run("cache evict --all ~/mnt").ok();
+    backends.seal_flip(&record, 1, 1);
+    let lost = failing(&cluster, "mnt");
+    assert!((1..=2).contains(&lost.len()), "{lost:?}");
+    wait_for_undecryptable(&cluster, 1);
+    let status = cluster.run("status").stdout;
+    assert_has(&status, &["DATA_UNREADABLE", "does not decrypt"]);
+    assert_has(&cluster.run(FSCK).code_is(14).stdout, &[&lost[0]]);
+
+    // The mirror must keep the states that have the only good copy.
+    cluster.change_files();
+    wait_for("the first state to be kept beyond its time", || {
+        let output = cluster.run("mirror files ~/usb --keep 1s --check");
+        let printed = output.stdout + &output.stderr;
+        holds(printed.contains("beyond --keep"), printed)
+    });
+    let repaired = cluster.run(&format!("{FSCK} --repair --from ~/usb")).ok();
+    assert_has(&repaired.stdout, &["restored 1 datafile"]);
+    wait_for_undecryptable(&cluster, 0);
+    check_on_new_machine(&mut cluster);
+}
+
+/// The cache had the only good copy, and evicted it.
+#[test]
+fn the_cache_of_the_writer_heals_the_present_and_retention_keeps_its_record() {
+    let Some((mut cluster, backends, record)) = with_files() else {
+        return;
+    };
+    let sealed = backends.seal_flip(&record, 0, 1);
+    retain(&mut cluster);
+    cluster.run("umount ~/mnt").ok();
+    cluster.kill("client");
+    cluster.run(&format!("{FSCK} --read-data")).code_is(14);
+    wait_for_undecryptable(&cluster, 1);
+    cluster.mount();
+    cluster.run("cache evict --all ~/mnt");
+    wait_for("the writer to save the files", || {
+        let checked = cluster.run(FSCK);
+        holds(checked.code == 0, checked.stdout)
+    });
+    let retained = cluster.run(&format!("{FSCK} --state 1")).code_is(14);
+    let name = format!("datafile {}: 1 of its chunks", sealed.datafile);
+    assert_has(&retained.stdout, &[&name]);
+    wait_for_undecryptable(&cluster, 1);
+    cluster.run(&format!("{FSCK} --accept-loss --apply")).ok();
+    wait_for_undecryptable(&cluster, 0);
+    check_on_new_machine(&mut cluster);
+}
+
+/// The check found the wrong parity, and nothing repaired it.
+#[test]
+fn agents_replace_wrong_parity_also_under_retention() {
+    let Some((mut cluster, backends, record)) = with_files() else {
+        return;
+    };
+    backends.seal_flip(&record, 4, 0);
+    retain(&mut cluster);
+    let repaired = cluster.run(&format!("{FSCK} --read-data --repair")).ok();
+    assert_has(&repaired.stdout, &["repaired 1,"]);
+    let (record, stripe) = backends.largest_data();
+    for key in (0..2).flat_map(|shard| stripe.shard_keys(shard)) {
+        backends.delete(&record, key);
+    }
+    check_on_new_machine(&mut cluster);
+}
+
+/// The memory of the reader may be at fault instead.
+#[test]
+fn the_writer_ends_a_wrong_report_without_copying_anything() {
+    let Some((cluster, backends, record)) = with_files() else {
+        return;
+    };
+    cluster.signal("client", nix::sys::signal::Signal::SIGSTOP);
+    backends.mutate(Mutation::ReportContents {
+        volume: record.volume,
+        datafile: record.datafile,
+        salt: record.salt,
+        is_undecryptable: true,
+        has_wrong_parity: false,
+    });
+    wait_for_undecryptable(&cluster, 1);
+    cluster.signal("client", nix::sys::signal::Signal::SIGCONT);
+    wait_for_undecryptable(&cluster, 0);
+    assert_eq!(backends.largest_data().0, record);
+}
