@@ -93,7 +93,7 @@ pub struct RoundSummary {
     pub spare_bytes: u64,
     /// The datafiles that the newest state lacks, because the cluster has lost them.
     pub left_out: Vec<DatafileId>,
-    /// The number of further datafiles that it lacks, because a recovery has not found them.
+    /// The number of further datafiles that it lacks, because they have no record or do not decrypt.
     pub unrecorded: u64,
     /// The number of expired states that stay, because later states lack datafiles.
     pub states_before_gaps: u64,

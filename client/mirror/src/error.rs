@@ -109,7 +109,7 @@ pub enum MirrorError {
     #[error("shard {0} differs from its record")]
     WrongShard(usize),
     /// The file with this path has not reached the target as it was read.
-    #[error("{0} changed in memory while it was written; test the memory of this machine")]
+    #[error("{0} changed in memory while it was copied; test the memory of this machine")]
     ChangedInMemory(String),
     /// No state was completed in many attempts.
     #[error(

@@ -171,6 +171,9 @@ pub struct RestoreReport {
     /// Those of which the sources have only what was left after the damage.
     #[serde(skip)]
     pub only_remains: BTreeSet<u64>,
+    /// An old disk whose pieces could not all be listed.
+    #[serde(skip)]
+    pub unlisted_disk: Option<std::path::PathBuf>,
     /// Those that are saved whole for the writer.
     #[serde(skip)]
     pub whole: BTreeSet<u64>,
@@ -295,8 +298,13 @@ impl<'a> DatafileRestorer<'a> {
                 Ok(versions) => {
                     self.save(DatafileId(id), &versions[0])?;
                     report.whole.extend(versions[0].is_whole().then_some(id));
-                    if versions[0].is_only_remains() {
-                        report.only_remains.insert(id);
+                    // A mirror copies what does not decrypt as if it were whole.
+                    let is_undecryptable = matches!(reason, RestoreError::Undecryptable);
+                    if !versions[0].is_whole() {
+                        reason = RestoreError::NoChunk;
+                        if is_undecryptable || versions[0].is_only_remains() {
+                            report.only_remains.insert(id);
+                        }
                     }
                 }
                 Err(error) if error.is_final() || !self.copies.precedes_loss => reason = error,

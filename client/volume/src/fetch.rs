@@ -472,7 +472,9 @@ impl Fetcher {
         let open = |cipher| self.open_chunks(class, &object, chunks.clone(), cipher);
         match open(cipher).await {
             Err(FetchError::Chunk(error)) => {
-                let opened = self.read_around_forgery(&object, range, class, open).await;
+                let opened = self
+                    .read_around_forgery(&object, (range, true), class, open)
+                    .await;
                 opened.ok_or(FetchError::Chunk(error))
             }
             opened => opened,
@@ -566,11 +568,17 @@ impl Fetcher {
             let opened = object.open_header(&key, &parts.concat());
             std::future::ready(opened.map_err(FetchError::Header))
         };
-        match open(bytes).await {
+        match open(bytes.clone()).await {
             Ok(opened) => Ok(opened),
             // The key is wrong, or a piece is damaged or forged.
             Err(first) => {
-                let second = self.read_around_forgery(&object, range, class, open).await;
+                // Files are known only from journals that have opened, so the key of their contents is known too,
+                // unless it is retired.
+                let has_key = object.record().stream == Stream::Data
+                    && (object.open_header(&key.for_earlier_states(), &bytes.concat())).is_err();
+                let second = self
+                    .read_around_forgery(&object, (range, has_key), class, open)
+                    .await;
                 second.ok_or(first)
             }
         }

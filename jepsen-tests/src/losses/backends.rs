@@ -91,19 +91,22 @@ impl Backends {
     }
 
     /// Gives a datafile a stripe in which one bit of a shard has flipped before the hashes were made, as faulty memory
-    /// could do in earlier versions. The parity fits a flipped data shard. Returns the new record.
+    /// could do in earlier versions. The flip is `at` a byte of the piece. Returns the new record.
     #[doc(hidden)]
-    pub fn seal_flip(&self, old: &EncodingRecord, shard: u32, row: u32) -> EncodingRecord {
-        const AT: usize = 300_000;
+    pub fn seal_flip(
+        &self,
+        old: &EncodingRecord,
+        (shard, row, at): (u32, u32, usize),
+        precedes_parity: bool,
+    ) -> EncodingRecord {
         let reading = self.clients.read_ciphertext(old, 0..old.object_bytes, &[]);
         let mut object = Vec::from(self.runtime.block_on(reading).expect("the object"));
         let stripe = Stripe::of(old).expect("a valid record");
         let stripe = stripe.reencoded(old.geometry, Salt::random(&mut rand::rng()));
         let stripe = stripe.expect("the same geometry");
         let index = |offset: u64| usize::try_from(offset).expect("the object is in memory");
-        let is_parity = shard as usize >= old.geometry.data();
-        if !is_parity {
-            object[index(stripe.layout().piece_offset(shard as usize, row)) + AT] ^= 1;
+        if precedes_parity {
+            object[index(stripe.layout().piece_offset(shard as usize, row)) + at] ^= 1;
         }
         let read = |offset, buffer: &mut [u8]| {
             buffer.copy_from_slice(&object[index(offset)..][..buffer.len()]);
@@ -116,8 +119,8 @@ impl Backends {
         {
             let key = piece.header.key();
             let mut payload = piece.value[PIECE_HEADER_BYTES..].to_vec();
-            if is_parity && (key.shard, key.piece) == (shard, row) {
-                payload[AT] ^= 1;
+            if !precedes_parity && (key.shard, key.piece) == (shard, row) {
+                payload[at] ^= 1;
             }
             let value = encode_piece(&stripe, key.shard, key.piece, &payload);
             hashes.add(&PieceHeader::decode(&value).expect("a piece"));

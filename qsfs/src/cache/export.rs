@@ -80,10 +80,14 @@ pub(crate) async fn run(
         }
     };
     let media: Arc<dyn Media> = Arc::new(DiskMedia);
-    // If the cluster does not answer, the search for stranded data on the backends warns of that.
-    let lost = last_copies(&media, &state, cluster)
-        .await
-        .unwrap_or_default();
+    let lost = last_copies(&media, &state, cluster).await.unwrap_or_else(|error| {
+        warn(&format!(
+            "it is unknown whether the cache has the only copy of pushed files, so keep this state directory, and \
+             repeat this later: {}",
+            exit::message(&error)
+        ));
+        BTreeSet::new()
+    });
     let (kept, unmounted) = kept(&media, &state, !lost.is_empty()).await?;
     let mut found = Vec::new();
     for kept in kept {
@@ -323,7 +327,8 @@ async fn last_copies(
     state: &StateDir,
     cluster: &ClusterChoice,
 ) -> anyhow::Result<BTreeSet<DatafileId>> {
-    let mut cached = names_in(media, &state.datafiles())?;
+    // The export itself reports a directory that cannot be read.
+    let mut cached = names_in(media, &state.datafiles()).unwrap_or_default();
     cached.retain(|name| (name.stream, name.stage) == (Stream::Data, Stage::Pushed));
     let cached = Vec::from_iter(cached.iter().map(|name| name.id));
     let mut lost = BTreeSet::new();

@@ -134,6 +134,16 @@ async fn has_lost_names(scratch: &ScratchVolume) -> anyhow::Result<bool> {
     }
 }
 
+fn other_version(outcome: &FsckOutcome) -> Option<String> {
+    outcome.earlier.doubtful_state.map(|state| {
+        format!(
+            "state {state} of a mirror may have a damaged file. It was not used, because the file has changed, or the \
+             state cannot be read or has a retired key. Get the files that `qsfs fsck` lists with `qsfs extract \
+             --state {state}`, and look at them"
+        )
+    })
+}
+
 fn lost_names_advice(name: &str) -> String {
     format!(
         "a journal or checkpoint of {name} is lost. Bring backends back, or use `qsfs fsck {name} --repair --from \
@@ -219,30 +229,32 @@ impl AcceptArguments {
                 )),
             };
         };
-        if let Some(state) = outcome.earlier.doubtful_state {
-            return Err(unused_copy(&format!(
-                "state {state} of a mirror has another version of a damaged file, or has not delivered it. First get \
-                 the files that `qsfs fsck` lists with `qsfs extract --state {state}`, and compare them"
-            )));
-        }
-        if outcome.lost_parts.is_cut && copies.mirrors > 0 {
-            return Err(unused_copy(
-                "too many files are damaged to look for all of them in the earlier states of the mirrors. First try to \
-                 get them with `qsfs extract`",
+        // `--without-copies` passes all of these, so the user must see each one.
+        let mut doubts = Vec::from_iter(other_version(outcome));
+        let report = outcome.restore.as_ref();
+        if let Some(dir) = report.and_then(|report| report.unlisted_disk.as_ref()) {
+            doubts.push(format!(
+                "reads of {} have failed, so it may have more. Check that disk and its cable, and try again",
+                dir.display()
             ));
         }
-        let mut damaged = outcome.damaged_datafiles.iter();
-        let is_lacking = |id: &u64| {
-            let mut reports = outcome.restore.iter();
+        if outcome.lost_parts.is_cut && copies.mirrors > 0 {
+            let text = "too many files are damaged to look for all of them in the earlier states of the mirrors";
+            doubts.push(text.to_owned());
+        }
+        let is_lacking = |id: &&u64| {
             !copies.dir.join(id.to_string()).exists()
-                || reports.any(|report| report.only_remains.contains(id))
+                || report.is_some_and(|report| report.only_remains.contains(id))
         };
-        match damaged.find(|id| is_lacking(id)) {
-            None => Ok(()),
-            Some(id) => Err(unused_copy(&format!(
+        if let Some(id) = outcome.damaged_datafiles.iter().find(is_lacking) {
+            doubts.push(format!(
                 "the sources lack datafile {id}, but may have its files from before a compaction. First try to get \
                  the files that `qsfs fsck` lists with `qsfs extract`"
-            ))),
+            ));
+        }
+        match doubts.is_empty() {
+            true => Ok(()),
+            false => Err(unused_copy(&doubts.join(". Also, "))),
         }
     }
 
@@ -286,9 +298,13 @@ impl AcceptArguments {
             }
             if !self.apply {
                 let outcome = check().await?;
-                return self
+                let outcome = self
                     .rescue(scratch, cluster, &consent, outcome, &check)
-                    .await;
+                    .await?;
+                if let Some(text) = other_version(&outcome) {
+                    notice(&text);
+                }
+                return Ok(outcome);
             }
             self.check_cluster(scratch, MARKING_VERSION).await?;
             let mut outcome = check().await;
@@ -484,7 +500,7 @@ impl AcceptArguments {
         );
         let accepted = self.ask_writer(scratch, &access, cluster, consent).await?;
         let saved = units::bytes(accepted.saved_bytes);
-        if !consent.to_rescue.is_empty() {
+        if !consent.to_rescue.is_empty() && accepted.saved_bytes > 0 {
             notice(&format!("the writer has stored {saved} anew"));
         } else if accepted.saved_bytes + accepted.lost_bytes > 0 {
             notice(&format!(

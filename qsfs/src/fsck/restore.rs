@@ -1,6 +1,6 @@
 //! `qsfs fsck --repair --from`: restores lost datafiles before a check, and those that the check finds.
 
-use crate::disks::GivenDisks;
+use crate::disks::{FormerKeys, GivenDisks};
 use crate::output::printable;
 use crate::progress;
 use crate::scratch::ScratchVolume;
@@ -9,7 +9,8 @@ use clap::Args;
 use qsfs_admin::history::{StateName, find_state};
 use qsfs_proto::units::counted;
 use qsfs_recovery::internal::{
-    DatafileRestorer, FsckOutcome, MirrorSet, OutsideCopies, RestoreReport, search_earlier_states,
+    DatafileRestorer, FsckOutcome, MirrorSet, OutsideCopies, PieceIndex, RestoreReport,
+    search_earlier_states,
 };
 use qsfs_volume::kit::RecoveryKit;
 use qsfs_zstor::id::ClientId;
@@ -30,12 +31,19 @@ pub(super) struct RestoreArguments {
     /// File with the key and the server of the bucket, as for `qsfs mirror` [default: the variables of AWS]
     #[arg(long, value_name = "FILE", requires = "from")]
     credentials: Option<PathBuf>,
+    #[command(flatten)]
+    former_keys: FormerKeys,
 }
 
 impl RestoreArguments {
     /// Returns the sources, if any are given.
     pub(super) fn find(&self, scratch: &ScratchVolume) -> anyhow::Result<Option<GivenDisks>> {
-        let find = || GivenDisks::find(&scratch.kit, &self.from, self.credentials.as_deref());
+        let find = || {
+            let mut given =
+                GivenDisks::find(&scratch.kit, &self.from, self.credentials.as_deref())?;
+            given.choose_keys(self.former_keys, None);
+            Ok(given)
+        };
         (!self.from.is_empty()).then(find).transpose()
     }
 
@@ -58,7 +66,12 @@ impl RestoreArguments {
             ..sources.copies()
         };
         let restorer = connect(scratch, copies).await?;
-        let mut report = RestoreReport::default();
+        let damage = sources.index().map(PieceIndex::damage).unwrap_or_default();
+        let unlisted = damage.into_iter().find(|disk| disk.unreadable_files > 0);
+        let mut report = RestoreReport {
+            unlisted_disk: unlisted.map(|disk| disk.dir),
+            ..RestoreReport::default()
+        };
         restore(&restorer, &mut report).await?;
         let mut checked = check().await;
         for _ in 1..CHECKS_MAX {

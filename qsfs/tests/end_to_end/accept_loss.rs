@@ -389,6 +389,35 @@ fn nothing_is_given_up_while_a_mirror_delivers_nothing_of_the_datafile() {
     assert_eq!(failing(&cluster, "mnt/.snapshots/kept"), [""; 0]);
 }
 
+/// The same with an old disk, whose pieces were not even listed.
+#[test]
+fn nothing_is_given_up_that_an_old_disk_fails_to_read_for_a_moment() {
+    let Some((mut cluster, record, stripe)) = with_bad_sector() else {
+        return;
+    };
+    let index = usize::try_from(record.shards[2].backend.0 - 1).unwrap();
+    let disk = format!("{}/{}", cluster.agents[index / 2], ["a", "b"][index % 2]);
+    cluster.shell(&format!(
+        "cp -r {disk} old; mkdir one; cp $(ls -S old/pieces/*.zdb | head -n 1) one/file
+         mkfs.ext4 -q -d one one.img 128M; cp one.img whole.img; mount -o loop,ro one.img one
+         mount --bind one/file $(ls -S old/pieces/*.zdb | head -n 1)
+         truncate -s 4096 one.img; losetup -c $(findmnt -no SOURCE one)"
+    ));
+    let backends = Backends::of(&cluster);
+    stripe
+        .shard_keys(2)
+        .for_each(|key| backends.delete(&record, key));
+    let accept = "--read-data --repair --from ~/old --accept-loss --apply";
+    cluster
+        .run(&format!("fsck files {KIT} {accept}"))
+        .code_is(14)
+        .fails_naming(&["have failed, so it may have more"]);
+    cluster.shell("cat whole.img > one.img; losetup -c $(findmnt -no SOURCE one)");
+    assert_eq!(check(&mut cluster, accept, 0)["accepted_files"], json!([]));
+    cluster.shell("umount $(ls -S old/pieces/*.zdb | head -n 1) one");
+    assert_eq!(failing(&cluster, "mnt"), [""; 0]);
+}
+
 /// The copier had saved a part of the datafile, so its loss was accepted although an earlier state had the files. No
 /// repair could use that state.
 #[test]

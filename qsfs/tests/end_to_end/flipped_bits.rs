@@ -4,6 +4,8 @@ use crate::filled_cluster::assert_has;
 use crate::harness::patient_three_locations;
 use crate::write_once::connect;
 use qsfs_jepsen_tests::losses::{Backends, ThreeLocations};
+use qsfs_metad::state::row::Table;
+use qsfs_metad::state_machine::rows::Rows;
 use qsfs_volume::kit::RecoveryKit;
 use qsfs_zstor::id::Salt;
 use qsfs_zstor::piece::{PIECE_HEADER_BYTES, encode_piece};
@@ -163,4 +165,40 @@ fn a_metadata_node_takes_a_flipped_record_from_its_log_again() {
     wait_for_finding(&cluster, "a row of the metadata");
     cluster.wait_until_healed();
     cluster.check_files();
+}
+
+/// A row that had changed before it got its checksum stayed different on one node, and nobody noticed.
+#[test]
+fn the_leader_reports_a_metadata_node_with_other_rows() {
+    let Some(mut cluster) = patient_three_locations() else {
+        return;
+    };
+    let has_finding =
+        |status: &serde_json::Value| status["findings"].to_string().contains("METAD_DIVERGED");
+    let status = cluster.status();
+    assert!(!has_finding(&status));
+    let leader = status["quorum"]["leader"].as_str().unwrap().to_owned();
+    let other = cluster.metads.iter().find(|name| **name != leader);
+    let other = other.unwrap().clone();
+    cluster.kill(&other);
+    let stores = qsfs_metad::environment::Environment::real().stores;
+    let state = cluster.path(&other).join("state");
+    let generations = fs::read_dir(&state)
+        .unwrap()
+        .filter_map(|entry| u64::from_str_radix(entry.unwrap().file_name().to_str()?, 16).ok());
+    let rows = Rows::open(&*stores, &state, generations.max().unwrap()).unwrap();
+    // This says that a backend which does not exist has a shard.
+    let mut key = [0xff; 34];
+    key[0] = Table::RecordByBackend as u8;
+    rows.commit([(key[..].into(), Some(Vec::new()))].into_iter().collect());
+    rows.flush().unwrap();
+    drop(rows);
+    cluster.spawn(&other, &format!("metad serve --data ~/{other}"));
+    // The nodes compare their states after each election.
+    cluster.wait_status("the node", |status| {
+        !status["findings"].to_string().contains("METAD_DOWN")
+    });
+    cluster.kill(&leader);
+    let status = cluster.wait_status("the finding", has_finding);
+    assert_has(&status["findings"].to_string(), &[&other, "other records"]);
 }

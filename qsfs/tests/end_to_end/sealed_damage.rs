@@ -1,12 +1,13 @@
 //! Damage that has got into a stripe before its hashes, so that no scrub finds it.
 
-use crate::bad_sectors::failing;
+use crate::bad_sectors::{failing, from_all_disks};
 use crate::filled_cluster::assert_has;
 use crate::harness::patient_three_locations;
 use qsfs_jepsen_tests::losses::{Backends, ThreeLocations};
 use qsfs_jepsen_tests::wait::{holds, wait_for};
 use qsfs_proto::api::Mutation;
 use qsfs_zstor::record::EncodingRecord;
+use std::fs;
 
 const FSCK: &str = "fsck files --kit ~/files.kit";
 
@@ -53,7 +54,7 @@ fn a_read_reports_a_chunk_that_does_not_decrypt_and_a_mirror_heals_it() {
     };
     cluster.run("mirror files ~/usb").ok();
     cluster.run("cache evict --all ~/mnt").ok();
-    backends.seal_flip(&record, 1, 1);
+    backends.seal_flip(&record, (1, 1, 300_000), true);
     let lost = failing(&cluster, "mnt");
     assert!((1..=2).contains(&lost.len()), "{lost:?}");
     wait_for_undecryptable(&cluster, 1);
@@ -64,7 +65,9 @@ fn a_read_reports_a_chunk_that_does_not_decrypt_and_a_mirror_heals_it() {
     // The mirror must keep the states that have the only good copy.
     cluster.change_files();
     wait_for("the first state to be kept beyond its time", || {
-        let output = cluster.run("mirror files ~/usb --keep 1s --check");
+        let output = cluster
+            .run("mirror files ~/usb --keep 1s --check")
+            .code_is(14);
         let printed = output.stdout + &output.stderr;
         holds(printed.contains("beyond --keep"), printed)
     });
@@ -80,7 +83,7 @@ fn the_cache_of_the_writer_heals_the_present_and_retention_keeps_its_record() {
     let Some((mut cluster, backends, record)) = with_files() else {
         return;
     };
-    let sealed = backends.seal_flip(&record, 0, 1);
+    let sealed = backends.seal_flip(&record, (0, 1, 300_000), true);
     retain(&mut cluster);
     cluster.run("umount ~/mnt").ok();
     cluster.kill("client");
@@ -107,7 +110,7 @@ fn agents_replace_wrong_parity_also_under_retention() {
     let Some((mut cluster, backends, record)) = with_files() else {
         return;
     };
-    backends.seal_flip(&record, 4, 0);
+    backends.seal_flip(&record, (4, 0, 300_000), false);
     retain(&mut cluster);
     let repaired = cluster.run(&format!("{FSCK} --read-data --repair")).ok();
     assert_has(&repaired.stdout, &["repaired 1,"]);
@@ -136,4 +139,56 @@ fn the_writer_ends_a_wrong_report_without_copying_anything() {
     cluster.signal("client", nix::sys::signal::Signal::SIGCONT);
     wait_for_undecryptable(&cluster, 0);
     assert_eq!(backends.largest_data().0, record);
+}
+
+/// The extraction from all disks lacked a file that it gave with one disk fewer, and a read reported nothing.
+#[test]
+fn parity_that_has_the_right_bytes_is_used_and_not_replaced() {
+    let Some((mut cluster, backends, record)) = with_files() else {
+        return;
+    };
+    cluster.destroy("client");
+    backends.seal_flip(&record, (1, 1, 300_000), false);
+    let from = from_all_disks(&cluster);
+    cluster.run(&format!("extract {from} --to ~/out")).ok();
+    assert_eq!(failing(&cluster, "out"), [""; 0]);
+    cluster.run(&format!("{FSCK} --read-data")).code_is(3);
+    wait_for_undecryptable(&cluster, 1);
+    assert_eq!(cluster.status()["volumes"][0]["to_reencode"], 0);
+    cluster.mount();
+    wait_for_undecryptable(&cluster, 0);
+    cluster.run(&format!("{FSCK} --read-data")).ok();
+    check_on_new_machine(&mut cluster);
+}
+
+/// A read of a damaged header reported nothing. The repair aborted at the retired key, and one changed file cost its
+/// neighbours in the datafile.
+#[test]
+fn a_lost_header_is_reported_and_unchanged_files_come_from_before_a_reencryption() {
+    let Some((mut cluster, backends, _)) = with_files() else {
+        return;
+    };
+    cluster.run("snapshot rm ~/mnt kept").ok();
+    cluster.run("sync ~/mnt").ok();
+    cluster.run("mirror files ~/usb").ok();
+    cluster.shell("chmod 600 mnt/d/11");
+    cluster
+        .run("key rotate ~/mnt --new-kit ~/rotated.kit --apply")
+        .ok();
+    cluster
+        .run("key reencrypt ~/mnt --new-kit ~/rotated.kit")
+        .ok();
+    cluster.run("cache evict --all ~/mnt").ok();
+    backends.seal_flip(&backends.largest_data().0, (0, 0, 200), true);
+    assert!(fs::read(cluster.path("mnt/d/10")).is_err());
+    wait_for_undecryptable(&cluster, 1);
+    let repair = "fsck files --kit ~/rotated.kit --repair --from ~/usb";
+    cluster
+        .run(repair)
+        .code_is(14)
+        .fails_naming(&["qsfs extract --state 1"]);
+    cluster
+        .run(&format!("{repair} --trust-former-keys"))
+        .code_is(14);
+    assert_eq!(failing(&cluster, "mnt"), ["d/11"]);
 }

@@ -168,17 +168,22 @@ impl ObjectReader {
         let range = 0..stripe.object_header_bytes() as u64;
         let mut pieces = Pieces::new();
         let mut remains = StripeRemains::new(stripe);
-        let bytes = match clients
-            .read(record, &stripe, range.clone(), &mut pieces)
-            .await
-        {
-            Err(failure) if failure.has_met_damage => {
-                clients.fetch_remains(record, range, &mut remains).await;
-                remains.authentic_header(key).ok_or(failure.too_few)?
-            }
-            read => read.map_err(|failure| failure.too_few)?,
+        let read = clients.read(record, &stripe, range.clone(), &mut pieces);
+        let (opened, may_have_remains) = match read.await {
+            Ok(bytes) => (
+                stripe.open_header(key, &bytes).map_err(ShardsError::from),
+                true,
+            ),
+            Err(failure) => (Err(failure.too_few.into()), failure.has_met_damage),
         };
-        let (header, key) = stripe.open_header(key, &bytes)?;
+        let (header, key) = match opened {
+            Err(error) if may_have_remains => {
+                let authentic = |remains: &StripeRemains| remains.authentic_header(key);
+                let found = clients.find_in_remains(record, range, &mut remains, authentic);
+                stripe.open_header(key, &found.await.ok_or(error)?)?
+            }
+            opened => opened?,
+        };
         Ok(Self {
             opener: ChunkOpener::new(&key, header.ids()),
             header,
@@ -226,9 +231,19 @@ impl ObjectReader {
             read => read.map_err(|failure| failure.too_few)?,
         };
         *self.last_pieces.lock() = pieces;
+        match self.open_chunks(chunks.clone(), &mut cipher) {
+            Err(error) if !is_damaged => {
+                let plain = self.chunks_from_remains(clients, record, chunks).await;
+                plain.ok_or(error)
+            }
+            opened => opened,
+        }
+    }
+
+    fn open_chunks(&self, chunks: Range<u32>, cipher: &mut [u8]) -> Result<Vec<u8>, ShardsError> {
         let plain_bytes = chunks.clone().map(|at| self.header.plain_bytes_of(at));
         let mut plain = Vec::with_capacity(plain_bytes.sum());
-        let mut rest = &mut cipher[..];
+        let mut rest = cipher;
         for chunk in chunks {
             let entry = self.header.entry(chunk);
             let bytes = self.header.plain_bytes_of(chunk);
@@ -255,9 +270,12 @@ impl ObjectReader {
         let mut plain = Vec::new();
         for chunk in chunks {
             let range = self.header.object_range(chunk..chunk + 1);
-            clients.fetch_remains(record, range, &mut remains).await;
+            let open =
+                |remains: &StripeRemains| remains.open_chunk(&self.header, &self.opener, chunk);
+            let found = clients.find_in_remains(record, range, &mut remains, open);
+            let found = found.await;
             self.remains.lock().clone_from(&remains);
-            plain.extend(remains.open_chunk(&self.header, &self.opener, chunk)?);
+            plain.extend(found?);
         }
         Some(plain)
     }

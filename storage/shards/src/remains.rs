@@ -11,19 +11,20 @@ use qsfs_zstor::record::EncodingRecord;
 use std::ops::Range;
 
 impl ShardClients {
-    /// Adds the pieces that `remains` lacks for a range of the object.
-    pub(crate) async fn fetch_remains(
+    /// Returns what `authentic` finds in the remains of a range of the object.
+    pub(crate) async fn find_in_remains(
         &self,
         record: &EncodingRecord,
         range: Range<u64>,
         remains: &mut StripeRemains,
-    ) {
+        authentic: impl Fn(&StripeRemains) -> Option<Vec<u8>>,
+    ) -> Option<Vec<u8>> {
         let stripe = *remains.stripe();
         let read = |PieceRef { shard, piece }| {
             let key = stripe.piece_key(u32::try_from(shard).unwrap_or(u32::MAX), piece);
             self.unverified(record.shards[shard].backend, key)
         };
-        remains.fetch(range, read).await;
+        remains.find(range, read, authentic).await
     }
 
     /// Reads a range of an object from its pieces as they are. Any byte may be wrong, so the result is only of use to a

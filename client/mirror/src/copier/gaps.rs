@@ -73,8 +73,8 @@ impl Copier {
         let Some(first) = self.left_out.keys().next() else {
             return (self.inventory.unrecorded > 0).then(|| {
                 format!(
-                    "the newest state is incomplete, because the files use {} that a recovery has not found; `qsfs \
-                     fsck {}` names these files",
+                    "the newest state is incomplete, because the files use {} that a recovery has not found, or \
+                     that cannot be decrypted; `qsfs fsck {}` names these files",
                     counted(self.inventory.unrecorded, "datafile"),
                     self.volume_name
                 )

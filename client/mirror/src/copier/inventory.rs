@@ -13,6 +13,7 @@ use qsfs_proto::api::{Head, MetadError, Volume};
 use qsfs_proto::client::{MetadClient, PAGE_MAX};
 use qsfs_proto::watch::{Change, WatchEvent, WatchRequest};
 use qsfs_zstor::id::{DatafileId, Stream};
+use qsfs_zstor::record::{Shard, ShardState};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tokio::time::{Instant, timeout};
@@ -43,7 +44,7 @@ pub(super) struct VolumeInventory {
     /// Whether the last refresh has found exactly the present records. A watch stops at the head, so it misses the
     /// datafiles that the writer releases after that.
     pub(super) is_exact: bool,
-    /// The number of datafiles that the files use although a recovery has not found them.
+    /// The number of datafiles that the files use, and that have no record or do not decrypt.
     pub(super) unrecorded: u64,
     position: Option<WatchPosition>,
     head_since: Instant,
@@ -96,6 +97,9 @@ impl VolumeInventory {
         let mut volumes = metad.status().await?.volumes.into_iter();
         if let Some(status) = volumes.find(|status| status.name == name.as_str()) {
             self.unrecorded = status.unrecorded;
+            if status.undecryptable > 0 {
+                self.unrecorded += self.count_undecryptable(metad).await?;
+            }
             // A watch would show only with the next head that the volume has released half of its datafiles.
             position = position.filter(|_| status.datafiles >= self.datafiles.len() as u64 / 2);
         }
@@ -114,6 +118,24 @@ impl VolumeInventory {
             "the writer of the volume changes again and again while its records are listed"
                 .to_owned(),
         ))
+    }
+
+    /// Counts the lost datafiles of the present that have enough shards. A copy of them is just as damaged.
+    async fn count_undecryptable(&self, metad: &MetadClient) -> Result<u64, MetadError> {
+        let (mut count, mut first) = (0, DatafileId(0));
+        loop {
+            let mut page = metad.lost_records(self.volume.id, first).await?;
+            let Some(last) = page.last() else {
+                return Ok(count);
+            };
+            first = last.datafile.next();
+            page.retain(|record| {
+                let is_stored = |shard: &&Shard| shard.state == ShardState::Stored;
+                record.shards.iter().filter(is_stored).count() >= record.geometry.data()
+            });
+            let ids = Vec::from_iter(page.iter().map(|record| record.datafile));
+            count += metad.records(self.volume.id, &ids).await?.len() as u64;
+        }
     }
 
     /// Returns the state that the mirror must get.

@@ -200,6 +200,8 @@ impl Copier {
             offset: 0,
         };
         let mut avoided = Vec::new();
+        // The shards that have differed from their record once. The memory of this machine may be the cause.
+        let mut doubted = Vec::new();
         let mut failed = None;
         loop {
             let Some((record, is_released)) = self.source.record(datafile).await? else {
@@ -220,7 +222,16 @@ impl Copier {
                 (datafile.is_partial() && self.holdings.has(&datafile)).then_some(&self.mirror);
             let file = contents(&clients, (datafile, former), &record, &avoided)?;
             let error = match self.mirror.put_object(datafile, file).await {
-                Ok(()) => return Ok(true),
+                Ok(()) => {
+                    if doubted.iter().any(|shard| !avoided.contains(shard)) {
+                        tracing::error!("{}", MirrorError::ChangedInMemory(datafile.path()));
+                    }
+                    return Ok(true);
+                }
+                Err(MirrorError::WrongShard(shard)) if !doubted.contains(&shard) => {
+                    doubted.push(shard);
+                    continue;
+                }
                 Err(MirrorError::WrongShard(shard)) if !avoided.contains(&shard) => {
                     tracing::warn!(%datafile, shard, "a backend has returned a shard that differs from its record");
                     avoided.push(shard);

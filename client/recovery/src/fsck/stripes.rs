@@ -411,11 +411,14 @@ impl<'a> StripeChecker<'a> {
         };
         lost.retain(|chunk| !u32::try_from(*chunk).is_ok_and(|chunk| chunks.contains(&chunk)));
         let shards: Vec<_> = health.bad_shards().collect();
+        // A data shard may be wrong instead of the parity. Readers then get its chunks from the parity.
+        let has_wrong_data = health.has_wrong_parity() && !lost.is_empty();
         // Readers also get the intact chunks of corrupt pieces.
+        let has_corrupt = shards
+            .iter()
+            .any(|(_, fault)| *fault == PieceFault::Corrupt);
         if !lost.is_empty()
-            && shards
-                .iter()
-                .any(|(_, fault)| *fault == PieceFault::Corrupt)
+            && (has_wrong_data || has_corrupt)
             && let Ok(object) = StoredObject::open(clients, record, &key).await
         {
             for chunk in 0..object.header.chunks() {
@@ -429,7 +432,7 @@ impl<'a> StripeChecker<'a> {
             }
         }
         let faults = ContentFaults {
-            is_undecryptable: !lost.is_empty(),
+            is_undecryptable: has_wrong_data || !lost.is_empty(),
             has_wrong_parity: health.has_wrong_parity(),
         };
         // Only a client finds these faults. A check of all shards also ends a report that was wrong.

@@ -1,16 +1,17 @@
 //! Finds lost bytes in the earlier states of mirrors.
 //!
-//! Compaction and re-encryption move files to new datafiles. If such a datafile is damaged, a state from before the move
-//! has the same file in another one. Its bytes are taken only if the inode is provably unchanged since then.
+//! Compaction and re-encryption move files to new datafiles. If such a datafile is damaged, a state from before the
+//! move has the same file in another one. Its bytes are taken only if the inode is provably unchanged since then.
 
 use super::OutsideCopies;
 use crate::disks::DiskError;
+use crate::disks::remark::StateRemark;
 use crate::disks::versions::{ContentChange, EarlierFiles};
 use qsfs_fs::namespace::{Attributes, FileExtent, Ino, Namespace, NamespaceError, TableError};
 use qsfs_volume::internal::save_range;
 use qsfs_zstor::id::DatafileId;
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 /// Limit on the lost parts that one check lists.
 pub(crate) const PARTS_MAX: usize = 500_000;
@@ -21,6 +22,8 @@ const RANGE_BYTES: u64 = 1 << 20;
 #[derive(Debug, Clone, Default)]
 pub struct LostParts {
     files: BTreeMap<Ino, (Attributes, Vec<FileExtent>)>,
+    /// A name of each file of the present.
+    paths: BTreeMap<Ino, PathBuf>,
     /// Whether there are more parts than are listed.
     pub is_cut: bool,
 }
@@ -30,8 +33,14 @@ impl LostParts {
         namespace: &Namespace,
         parts: Vec<(Ino, FileExtent)>,
     ) -> Result<Self, NamespaceError> {
+        let present = parts
+            .iter()
+            .map(|(ino, _)| *ino)
+            .filter(|ino| *ino == ino.today());
+        let paths = namespace.paths(&present.collect())?.into_iter();
         let mut lost = Self {
             files: BTreeMap::new(),
+            paths: paths.map(|(path, ino)| (ino, path)).collect(),
             is_cut: parts.len() > PARTS_MAX,
         };
         for (ino, part) in parts {
@@ -66,6 +75,7 @@ pub async fn search_earlier_states(
 ) -> Result<EarlierFinds, DiskError> {
     let wanted = |(file, parts): &(Attributes, Vec<FileExtent>)| WantedFile {
         attributes: *file,
+        path: lost.paths.get(&file.ino).cloned(),
         parts: parts.clone(),
         doubtful_state: None,
         is_done_here: false,
@@ -80,7 +90,9 @@ pub async fn search_earlier_states(
                 break;
             }
             match mirror.head_of(state).await {
-                Err(DiskError::Mirror(error)) if error.is_loss() => {}
+                Err(DiskError::Mirror(error)) if error.is_loss() => {
+                    files.iter_mut().for_each(|file| file.doubt(state.number));
+                }
                 head => states.push((state, head?.0)),
             }
         }
@@ -95,18 +107,23 @@ pub async fn search_earlier_states(
                 continue;
             }
             let earlier = match Box::pin(mirror.open_earlier(state)).await {
-                Err(DiskError::MirrorJournal(_)) => {
-                    // The mirror may deliver the names of this state later.
-                    for file in due {
-                        file.doubtful_state.get_or_insert(state.number);
-                    }
-                    continue;
-                }
-                opened => opened?,
+                Ok(earlier) => Some(earlier),
+                // The mirror may deliver the names of this state later, or they have a retired key.
+                Err(DiskError::MirrorJournal(_) | DiskError::Journal(_)) => None,
+                Err(DiskError::Mirror(error)) if error.is_loss() => None,
+                Err(error) => return Err(error),
             };
+            // After a lost journal, a file can have the attributes of one version and the extents of another.
+            let is_whole =
+                |one: &EarlierFiles| !one.volume.remarks.iter().any(StateRemark::is_loss);
+            let earlier = earlier.filter(is_whole);
             for file in due {
-                let taking = file.take(&earlier, state.number, (dir, &mut saved));
-                Box::pin(taking).await?;
+                match &earlier {
+                    Some(earlier) => {
+                        Box::pin(file.take(earlier, state.number, (dir, &mut saved))).await?
+                    }
+                    None => file.doubt(state.number),
+                }
             }
         }
     }
@@ -120,6 +137,7 @@ pub async fn search_earlier_states(
 /// A file of the present or of a snapshot, with the parts that are still missing.
 struct WantedFile {
     attributes: Attributes,
+    path: Option<PathBuf>,
     parts: Vec<FileExtent>,
     doubtful_state: Option<u64>,
     /// Whether the earlier states of the present mirror cannot have more.
@@ -127,6 +145,10 @@ struct WantedFile {
 }
 
 impl WantedFile {
+    fn doubt(&mut self, state: u64) {
+        self.doubtful_state.get_or_insert(state);
+    }
+
     /// Saves the parts that one state has in other datafiles.
     async fn take(
         &mut self,
@@ -134,11 +156,16 @@ impl WantedFile {
         number: u64,
         (dir, saved): (&Path, &mut BTreeSet<u64>),
     ) -> Result<(), DiskError> {
+        let namespace = earlier.volume.filesystem.namespace();
         let Some((then, change)) = earlier.same_inode(&self.attributes)? else {
+            // Editors and rsync replace a file by another inode.
+            let named = self.path.as_ref().map(|path| namespace.lookup_path(path));
+            if named.transpose()?.flatten().is_some() {
+                self.doubt(number);
+            }
             self.is_done_here = true;
             return Ok(());
         };
-        let namespace = earlier.volume.filesystem.namespace();
         let source = &earlier.volume.contents.source;
         let mut is_doubtful = false;
         for part in std::mem::take(&mut self.parts) {
@@ -177,7 +204,7 @@ impl WantedFile {
             }
         }
         if is_doubtful {
-            self.doubtful_state.get_or_insert(number);
+            self.doubt(number);
             // Every earlier version has changed too.
             self.is_done_here = change != ContentChange::Unchanged;
         }

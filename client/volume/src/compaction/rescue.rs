@@ -108,10 +108,12 @@ fn given_copy(dir: Option<&Path>, datafile: DatafileId) -> std::io::Result<Given
         Some(Err(error)) if error.kind() == std::io::ErrorKind::NotFound => None,
         read => read.transpose()?,
     };
-    let ranges = dir.map(|dir| saved_ranges::load(dir, datafile));
+    let mut borders = BTreeSet::new();
+    let ranges = dir.map(|dir| saved_ranges::load(dir, datafile, &mut borders));
     Ok(GivenCopy {
         object: SavedObject(object.unwrap_or_default()),
         ranges: ranges.transpose()?,
+        borders,
     })
 }
 
@@ -232,7 +234,11 @@ impl Compaction {
             HitExtents::Keep => None,
             HitExtents::MarkLost(evidence) => Some(evidence),
         };
-        let copy = given_copy(copies, datafile).map_err(RescueError::Copy)?;
+        let mut copy = given_copy(copies, datafile).map_err(RescueError::Copy)?;
+        // The read cache may have one file without its neighbours too.
+        let extents = uses.iter().map(|(_, extent)| stored(extent));
+        copy.borders
+            .extend(extents.flat_map(|range| [range.start, range.end]));
         let salvaging = self
             .volume_store
             .fetcher()

@@ -171,12 +171,12 @@ impl Fetcher {
     /// The first attempt checks the hashes of whole pieces, so that damage is found, reported and read around. If it
     /// fails too, either the key is wrong, or someone without the key has forged a piece. That piece may contain the
     /// range, or may have been used to reconstruct it. So the range is then read only from the shards that contain it,
-    /// and at last reconstructed only from the other shards. With a wrong key, all attempts fail. If the
-    /// header has opened and they still do, the chunk was damaged before it was stored, which is reported.
+    /// and at last reconstructed only from the other shards. With a wrong key, all attempts fail. If
+    /// `has_key` rules that out, pieces that have their hashes and do not open are reported.
     pub(super) async fn read_around_forgery<T, F: Future<Output = Result<T, FetchError>>>(
         &self,
         object: &Arc<Object>,
-        range: Range<u64>,
+        (range, has_key): (Range<u64>, bool),
         class: Class,
         open: impl Fn(Vec<Bytes>) -> F,
     ) -> Option<T> {
@@ -189,18 +189,20 @@ impl Fetcher {
             let Ok(parts) = read.await else { continue };
             match open(parts).await {
                 Ok(opened) => return Some(opened),
-                Err(error @ FetchError::Chunk(_)) if without.is_empty() => {
+                Err(error @ (FetchError::Chunk(_) | FetchError::Header(_)))
+                    if has_key && without.is_empty() =>
+                {
                     tracing::error!(
                         datafile = %object.record().datafile, %error,
                         "a chunk does not authenticate; reading it from other shards"
                     );
+                    self.reporter.report_undecryptable(object.record());
                     is_undecryptable = true;
                 }
                 Err(_) => {}
             }
         }
         if is_undecryptable {
-            self.reporter.report_undecryptable(object.record());
             // The other chunks of its group are then read one by one.
             for piece in pieces_of(object, range) {
                 self.damaged_rows.note_corrupt(object, piece.piece);

@@ -42,7 +42,7 @@ impl Reporter {
         }
     }
 
-    /// Queues a report that a chunk does not decrypt from any shards. Drops the report if the queue is full.
+    /// Queues a report that pieces with their hashes do not decrypt. Drops the report if the queue is full.
     pub(super) fn report_undecryptable(&self, record: &EncodingRecord) {
         let _ = self.undecryptable.try_send(record.clone());
     }

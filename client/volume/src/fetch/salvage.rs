@@ -56,6 +56,8 @@ impl SalvagedDatafile {
 pub(crate) struct GivenCopy {
     pub(crate) object: SavedObject,
     pub(crate) ranges: Option<PlainSource<'static>>,
+    /// Where ranges and extents begin and end. A part that crossed such a place would be lost as a whole.
+    pub(crate) borders: BTreeSet<u64>,
 }
 
 impl Fetcher {
@@ -72,7 +74,11 @@ impl Fetcher {
         local: &LocalStore,
         id: DatafileId,
         used: &DataRanges,
-        GivenCopy { mut object, ranges }: GivenCopy,
+        GivenCopy {
+            mut object,
+            ranges,
+            borders,
+        }: GivenCopy,
     ) -> Result<SalvagedDatafile, FetchError> {
         let record = self.record_if_any(id).await?;
         let source = |record| ClusterPieces::source(&self.backends, record);
@@ -95,7 +101,11 @@ impl Fetcher {
         let mut sums = Vec::new();
         for (_, Range { mut start, end }) in used.iter() {
             while start < end {
-                let part = start..end.min((start + 1).next_multiple_of(part_bytes));
+                let border = borders
+                    .range(start + 1..)
+                    .next()
+                    .map_or(end, |at| end.min(*at));
+                let part = start..border.min((start + 1).next_multiple_of(part_bytes));
                 start = part.end;
                 if let Some(crc) = gatherer.read(part.start, &mut plain[indices(&part)]).await {
                     found.insert_exactly(id, part.clone());

@@ -86,5 +86,5 @@ pub(crate) async fn decrypts(
         }
     }
     drop(gatherer);
-    Ok(!source.has_doubted)
+    Ok(!source.remains.has_doubted())
 }

@@ -11,8 +11,8 @@ use async_trait::async_trait;
 use qsfs_zstor::id::{DatafileId, Stream};
 use qsfs_zstor::key::VolumeKey;
 
-/// Returns the local datafile, the read cache and the copies that were kept aside, as far as they have any bytes of this
-/// datafile. Blocking.
+/// Returns the local datafile, the read cache and the copies that were kept aside, as far as they have any bytes of
+/// this datafile. Blocking.
 pub(crate) fn local_sources<'a>(
     store: &'a LocalStore,
     read_cache: Option<&'a ReadCache>,

@@ -7,6 +7,7 @@
 use super::{PlainSource, indices};
 use bytes::{Buf as _, Bytes};
 use qsfs_zstor::id::DatafileId;
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{self, ErrorKind, Write as _};
 use std::path::{Path, PathBuf};
@@ -49,8 +50,12 @@ struct SavedRange {
     bytes: Bytes,
 }
 
-/// Returns what `dir` has of a datafile. Blocking.
-pub(crate) fn load(dir: &Path, datafile: DatafileId) -> io::Result<PlainSource<'static>> {
+/// Returns what `dir` has of a datafile, and adds the starts and ends of its ranges to `borders`. Blocking.
+pub(crate) fn load(
+    dir: &Path,
+    datafile: DatafileId,
+    borders: &mut BTreeSet<u64>,
+) -> io::Result<PlainSource<'static>> {
     let mut rest = Bytes::from(match std::fs::read(path_in(dir, datafile)) {
         Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
         read => read?,
@@ -61,9 +66,10 @@ pub(crate) fn load(dir: &Path, datafile: DatafileId) -> io::Result<PlainSource<'
         let crc = rest.try_get_u32_le()?;
         let bytes = rest.split_to(rest.len().min(length as usize));
         // Its bytes must not be given up because of a temporary file.
-        if checksum(offset, &bytes) != crc {
+        if bytes.len() != length as usize || checksum(offset, &bytes) != crc {
             return Err(io::Error::new(ErrorKind::InvalidData, "a range is damaged"));
         }
+        borders.extend([offset, offset + u64::from(length)]);
         ranges.push(SavedRange { offset, crc, bytes });
     }
     // Of the ranges that begin up to an offset, the last one then reaches furthest.
@@ -106,7 +112,7 @@ mod tests {
         for (offset, bytes) in [(4, &b"efg"[..]), (1, b"bcde"), (2, b"c"), (9, b"j")] {
             save_range(dir.path(), id, offset, bytes).unwrap();
         }
-        let source = load(dir.path(), id).unwrap();
+        let source = load(dir.path(), id, &mut BTreeSet::new()).unwrap();
         let read = |offset, bytes| {
             let mut buffer = vec![0; bytes];
             source(offset, &mut buffer).then_some(buffer)
@@ -119,7 +125,10 @@ mod tests {
             let mut damaged = intact.clone();
             damaged[at] ^= 1;
             std::fs::write(&path, damaged).unwrap();
-            assert!(load(dir.path(), id).is_err(), "byte {at}");
+            assert!(
+                load(dir.path(), id, &mut BTreeSet::new()).is_err(),
+                "byte {at}"
+            );
         }
     }
 }

@@ -20,9 +20,7 @@ pub trait PieceHolders: Send + Sync {
 pub struct StripeSource<H> {
     /// Where the pieces are.
     pub holders: H,
-    remains: StripeRemains,
-    /// Whether pieces that have their hashes did not decrypt.
-    pub(crate) has_doubted: bool,
+    pub(super) remains: StripeRemains,
 }
 
 impl<H: PieceHolders> StripeSource<H> {
@@ -31,7 +29,6 @@ impl<H: PieceHolders> StripeSource<H> {
         Self {
             holders,
             remains: StripeRemains::new(stripe),
-            has_doubted: false,
         }
     }
 
@@ -44,14 +41,7 @@ impl<H: PieceHolders> StripeSource<H> {
         let read = |PieceRef { shard, piece }| {
             holders.piece(stripe.piece_key(u32::try_from(shard).unwrap_or(u32::MAX), piece))
         };
-        self.remains.fetch(range.clone(), read).await;
-        let found = authentic(&self.remains);
-        if found.is_some() || !self.remains.doubt(range.clone()) {
-            return found;
-        }
-        self.has_doubted = true;
-        self.remains.fetch(range, read).await;
-        authentic(&self.remains)
+        self.remains.find(range, read, authentic).await
     }
 }
 

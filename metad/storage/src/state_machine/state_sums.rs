@@ -1,7 +1,7 @@
 //! Lets nodes compare their states, although they are rarely at the same entry.
 //!
-//! All nodes choose the same entries by their contents: the first of each term, and the first of each hour. A node keeps
-//! a view of the state after the newest such entry, and sums its rows in the background.
+//! All nodes choose the same entries by their contents: the first of each term, and the first of each hour. A node
+//! keeps a view of the state after the newest such entry, and sums its rows in the background.
 
 use super::StateMachine;
 use super::rows::View;

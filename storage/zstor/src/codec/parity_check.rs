@@ -15,7 +15,7 @@ use crate::policy::Geometry;
 const STRIP_BYTES: usize = 16 << 10;
 /// The roots of the polynomials `g`. They are the indices of no shard. A damaged table makes equal errors in all shards
 /// with one coefficient. With the first root, these cancel out only in wide geometries, which get a second sum.
-const ROOTS: [u8; 2] = [250, 251];
+const ROOTS: [u8; 2] = [250, 252];
 const WIDE_FROM_SHARDS: usize = 30;
 
 fn power(base: u8, exponent: usize) -> u8 {

@@ -1,7 +1,7 @@
 //! Reads from rows that have too few intact pieces, with the help of their damaged pieces.
 //!
 //! ```text
-//! fetch(range), without verification -> open_chunk() -> if that fails: doubt(range) -> fetch(range) -> open_chunk()
+//! fetch the pieces of a range without verification -> open_chunk() -> if that fails: fetch the whole rows, try again
 //! ```
 //!
 //! A bad sector spoils the hash of a whole piece, but only one or two of its chunks. The erasure code works on each
@@ -45,6 +45,7 @@ fn is_damaged(row: &FoundRow) -> bool {
 pub struct StripeRemains {
     stripe: Stripe,
     rows: BTreeMap<u32, FoundRow>,
+    has_doubted: bool,
 }
 
 impl StripeRemains {
@@ -53,6 +54,7 @@ impl StripeRemains {
         Self {
             stripe,
             rows: BTreeMap::new(),
+            has_doubted: false,
         }
     }
 
@@ -133,9 +135,31 @@ impl StripeRemains {
         }
     }
 
-    /// Treats the intact pieces with this range as damaged, and returns whether there were any. A piece may have
-    /// changed before it got its hash, but after its parity was made.
-    pub fn doubt(&mut self, range: Range<u64>) -> bool {
+    /// Fetches a range, and returns what `authentic` finds in it. If that is nothing, the parity is tried even for
+    /// pieces that have their hashes: a piece may have changed before it got its hash, but after its parity was made.
+    pub async fn find<F: Future<Output = Option<Bytes>>>(
+        &mut self,
+        range: Range<u64>,
+        read: impl Fn(PieceRef) -> F,
+        authentic: impl Fn(&Self) -> Option<Vec<u8>>,
+    ) -> Option<Vec<u8>> {
+        self.fetch(range.clone(), &read).await;
+        let found = authentic(self);
+        if found.is_some() || !self.doubt(range.clone()) {
+            return found;
+        }
+        self.has_doubted = true;
+        self.fetch(range, read).await;
+        authentic(self)
+    }
+
+    /// Whether pieces that have their hashes did not authenticate.
+    pub const fn has_doubted(&self) -> bool {
+        self.has_doubted
+    }
+
+    /// Treats the intact pieces with this range as damaged, and returns whether there were any.
+    fn doubt(&mut self, range: Range<u64>) -> bool {
         let mut has_any = false;
         for slice in self.stripe.layout().locate(range) {
             let row = self.rows.get_mut(&slice.piece);
