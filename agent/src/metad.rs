@@ -72,6 +72,11 @@ pub trait MetadApi: Send + Sync + 'static {
     async fn swap_shard(&self, swap: ShardSwap) -> Result<(), MetadError>;
     /// Reports damaged and missing shards.
     async fn report_shards(&self, reports: Vec<ShardReport>) -> Result<(), MetadError>;
+    /// Reports that the shards of a stripe have their hashes, but contradict each other.
+    #[doc(hidden)]
+    async fn report_contradiction(&self, _record: &EncodingRecord) -> Result<(), MetadError> {
+        Ok(())
+    }
     /// One page of the shards that records place on a backend, starting after the given record. All shards of one
     /// record are in one page.
     async fn backend_shards(

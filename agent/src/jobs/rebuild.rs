@@ -200,6 +200,12 @@ impl Rebuilder {
         };
         // Release the spare shards first: their jobs may be ordered as soon as this shard is recorded.
         drop(spares);
+        // Only a client with the key can tell whether the data or the parity is wrong.
+        if matches!(made, Err(JobError::Rebuild(RebuildError::HashMismatch(_))))
+            && let Err(error) = self.cluster.report_contradiction(&record).await
+        {
+            tracing::warn!(%error, "cannot report shards that contradict each other; run `qsfs fsck --read-data`");
+        }
         let swapped = match made {
             Ok(bytes) => self.swap(job, record).await.map(|()| bytes),
             Err(error) => Err(error),

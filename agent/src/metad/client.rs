@@ -60,6 +60,17 @@ impl MetadApi for MetadClient {
             .map(drop)
     }
 
+    async fn report_contradiction(&self, record: &EncodingRecord) -> Result<(), MetadError> {
+        let report = Mutation::ReportContents {
+            volume: record.volume,
+            datafile: record.datafile,
+            salt: record.salt,
+            is_undecryptable: true,
+            has_wrong_parity: true,
+        };
+        self.mutate(report).await.map(drop)
+    }
+
     async fn backend_shards(
         &self,
         backend: BackendId,

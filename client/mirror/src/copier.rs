@@ -392,6 +392,14 @@ impl Copier {
             if self.inventory.is_empty() {
                 return Ok(());
             }
+            // A state without its names would only hide the earlier ones.
+            if let Some(datafile) = self.inventory.undecryptable_journal {
+                return Err(MirrorError::Unreadable {
+                    count: 1,
+                    datafile,
+                    reason: "this journal or checkpoint does not decrypt".to_owned(),
+                });
+            }
             let mut journals = self
                 .holdings
                 .newest

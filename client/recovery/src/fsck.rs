@@ -269,6 +269,12 @@ async fn find_affected(
                 .is_some_and(|stripe| stripe.has_lost(range))
     };
     let namespace = session.filesystem.namespace();
+    let parts_of = |extent: &FileExtent| match bad.get(&extent.datafile) {
+        // Another history has other bytes under this id, so no copy can help.
+        _ if foreign.contains(&extent.datafile) => vec![],
+        Some(stripe) if !is_unrecorded(extent) => stripe.lost_parts(extent),
+        _ => vec![*extent],
+    };
     let mut lost_parts = Vec::new();
     namespace.references(&mut |owner, extent| {
         if extent.is_lost() {
@@ -287,13 +293,9 @@ async fn find_affected(
                 Owner::File(range) => range.ino,
                 Owner::Snapshot(former) => former.ino.in_snapshot(former.snapshot),
             };
-            // Another history has other bytes under the id of a foreign datafile, so no copy can help there.
-            let parts = match bad.get(&extent.datafile) {
-                _ if lost_parts.len() > PARTS_MAX || foreign.contains(&extent.datafile) => vec![],
-                Some(stripe) if !is_unrecorded(extent) => stripe.lost_parts(extent),
-                _ => vec![*extent],
-            };
-            lost_parts.extend(parts.into_iter().map(|part| (file, part)));
+            if lost_parts.len() <= PARTS_MAX {
+                lost_parts.extend(parts_of(extent).into_iter().map(|part| (file, part)));
+            }
             match owner {
                 Owner::File(range) => {
                     affected.files.insert(range.ino);
@@ -307,6 +309,24 @@ async fn find_affected(
         }
         ControlFlow::Continue(())
     })?;
+    // A file that has changed since a mirror got it may be unchanged in a snapshot that shares the lost bytes.
+    let mut seen = BTreeSet::new();
+    for ino in affected.hit.inodes(namespace, &is_lost)? {
+        let present = namespace.attributes(ino.today())?.map(|file| file.ctime);
+        let ctime = namespace.attributes(ino)?.map(|file| file.ctime);
+        if affected.files.contains(&ino.today())
+            && ctime != present
+            && lost_parts.len() <= PARTS_MAX
+            && seen.insert((ino.today(), ctime))
+        {
+            let extents = namespace.extents_of(ino)?.into_iter().filter(is_lost);
+            lost_parts.extend(
+                extents
+                    .flat_map(|one| parts_of(&one))
+                    .map(|part| (ino, part)),
+            );
+        }
+    }
     affected.lost_parts = LostParts::of(namespace, lost_parts)?;
     affected.in_snapshots = affected.hit.in_snapshots(namespace, &is_lost)?;
     Ok(affected)

@@ -68,6 +68,17 @@ impl Backends {
         )
     }
 
+    /// The newest journal or checkpoint.
+    #[doc(hidden)]
+    pub fn newest_journal(&self) -> EncodingRecord {
+        let (volume, stream) = (self.volume.id, Some(Stream::Meta));
+        let listing = self
+            .metad
+            .list_records(volume, stream, DatafileId(0), 1_000);
+        let mut records = self.runtime.block_on(listing).expect("records");
+        records.pop().expect("a journal")
+    }
+
     fn data_records(&self) -> Vec<EncodingRecord> {
         self.runtime
             .block_on(self.metad.list_records(

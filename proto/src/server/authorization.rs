@@ -144,7 +144,11 @@ pub(super) fn permit_mutation(
         | Mutation::AbandonStripes { volume, .. }
         | Mutation::AcceptLoss { volume, .. }
         | Mutation::ReportUnrecorded { volume, .. }
-        | Mutation::ReportContents { volume, .. }
+        | Mutation::ReportContents {
+            volume,
+            is_undecryptable: false,
+            ..
+        }
         | Mutation::ReleaseDatafiles { volume, .. } => Allowed::Volume(*volume),
         Mutation::ReportMirror { volume, .. } => Allowed::Reader(*volume),
         Mutation::ReplaceRecord { record, .. } => Allowed::Volume(record.volume),
@@ -154,6 +158,8 @@ pub(super) fn permit_mutation(
         | Mutation::ClaimBackend(_)
         | Mutation::RegisterAgent { .. }
         | Mutation::RegisterBackend { .. } => Allowed::Agent,
+        // An agent can only suspect damage, and never end that suspicion.
+        Mutation::ReportContents { volume, .. } => Allowed::Data(std::slice::from_ref(volume)),
         Mutation::ReportShards { reports } => {
             reported = reports.iter().map(|report| report.volume).collect();
             Allowed::Data(&reported)

@@ -135,7 +135,7 @@ table!(mutations: Mutation;
     Mutation::ReportUnrecorded { .. } => VOLUME, Mutation::ReportUnrecorded {
         volume: own(), epoch: Epoch(1), datafiles: 1,
     };
-    Mutation::ReportContents { .. } => VOLUME, Mutation::ReportContents {
+    Mutation::ReportContents { .. } => REPORTERS, Mutation::ReportContents {
         volume: own(), datafile: DatafileId(1), salt: own_record().salt, is_undecryptable: true, has_wrong_parity: true,
     };
     Mutation::ReleaseDatafiles { .. } => VOLUME, Mutation::ReleaseDatafiles {

@@ -22,8 +22,8 @@ use std::path::PathBuf;
 
 /// The first version of the program that can read a volume with lost ranges.
 const MARKING_VERSION: [u64; 2] = [0, 10];
-/// The first version whose writer uses the bytes from earlier states of a mirror.
-const EARLIER_BYTES_VERSION: [u64; 2] = [0, 11];
+/// The first version whose writer stores what the sources have without giving anything up.
+const RESCUING_VERSION: [u64; 2] = [0, 11];
 
 #[derive(Debug, Args)]
 pub(super) struct AcceptArguments {
@@ -82,6 +82,25 @@ async fn check_mirrors(scratch: &ScratchVolume, given: usize) -> anyhow::Result<
             known.join(", ")
         ))),
     }
+}
+
+/// Fails if a mount of the volume is older than this version.
+async fn check_versions(scratch: &ScratchVolume, version_min: [u64; 2]) -> anyhow::Result<()> {
+    let connection = ClusterConnection::without_file(scratch.context.clone())?;
+    let name = scratch.options.volume.as_str();
+    for mount in connection.client().processes().await? {
+        let version = mount
+            .version
+            .split('.')
+            .map_while(|number| number.parse::<u64>().ok());
+        anyhow::ensure!(
+            mount.volume != name || version.take(2).ge(version_min),
+            "a mount of {name} has version {}, which is too old for this; upgrade it first. \
+                 `qsfs version --all` shows where it runs",
+            mount.version
+        );
+    }
+    Ok(())
 }
 
 /// Returns the newest epoch in which file contents were pushed. Commands and rollbacks begin later ones.
@@ -204,7 +223,7 @@ impl AcceptArguments {
         if !self.apply && has_lost_data(scratch).await.unwrap_or(false) {
             notice(
                 "other states of the volume have lost data, and `--state N` names their files. `--repair --from \
-                 SOURCE` heals them, and `--accept-loss` ends the finding",
+                 SOURCE` heals lost shards, and `--accept-loss` ends the finding",
             );
         }
     }
@@ -306,7 +325,7 @@ impl AcceptArguments {
                 }
                 return Ok(outcome);
             }
-            self.check_cluster(scratch, MARKING_VERSION).await?;
+            self.check_cluster(scratch).await?;
             let mut outcome = check().await;
             if outcome.is_err() && has_lost_names(scratch).await? {
                 self.accept(scratch, cluster, &consent).await?;
@@ -323,9 +342,6 @@ impl AcceptArguments {
             let outcome = self
                 .rescue(scratch, cluster, &consent, outcome?, &check)
                 .await?;
-            if !outcome.earlier.saved.is_empty() {
-                self.check_cluster(scratch, EARLIER_BYTES_VERSION).await?;
-            }
             if !outcome.damaged_datafiles.is_empty() {
                 self.check_sources(scratch, &outcome, copies).await?;
             } else if !has_lost_data(scratch).await? {
@@ -361,7 +377,11 @@ impl AcceptArguments {
             to_rescue: Vec::from_iter(datafiles),
             ..consent.clone()
         };
-        if let Err(error) = self.accept(scratch, cluster, &consent).await {
+        let storing = async {
+            check_versions(scratch, RESCUING_VERSION).await?;
+            self.accept(scratch, cluster, &consent).await
+        };
+        if let Err(error) = storing.await {
             // The acceptance of a loss must not go on without these bytes.
             if self.apply {
                 return Err(error);
@@ -382,25 +402,9 @@ impl AcceptArguments {
     }
 
     /// Fails if a backend may return, or a mount is too old. Returns the ids of the backends that count as gone.
-    async fn check_cluster(
-        &self,
-        scratch: &ScratchVolume,
-        version_min: [u64; 2],
-    ) -> anyhow::Result<Vec<String>> {
+    async fn check_cluster(&self, scratch: &ScratchVolume) -> anyhow::Result<Vec<String>> {
         let connection = ClusterConnection::without_file(scratch.context.clone())?;
-        let name = scratch.options.volume.as_str();
-        for mount in connection.client().processes().await? {
-            let version = mount
-                .version
-                .split('.')
-                .map_while(|number| number.parse::<u64>().ok());
-            anyhow::ensure!(
-                mount.volume != name || version.take(2).ge(version_min),
-                "a mount of {name} has version {}, which is too old for this; upgrade it first. \
-                 `qsfs version --all` shows where it runs",
-                mount.version
-            );
-        }
+        check_versions(scratch, MARKING_VERSION).await?;
         let mut backends = connection.client().backends().await?;
         backends.retain(|backend| backend.intent != Intent::Retire);
         let gone = gone_backends(&backends, &self.gone).map_err(|error| refusal(&error))?;
@@ -423,14 +427,17 @@ impl AcceptArguments {
             notice("no datafile is known to be damaged, so there is no loss to accept");
             return Ok(());
         }
-        for id in self.check_cluster(scratch, MARKING_VERSION).await? {
+        for id in self.check_cluster(scratch).await? {
             notice(&format!("backend {id} counts as gone for good"));
         }
         if damaged > 0 {
             self.check_sources(scratch, outcome, copies).await?;
         }
         notice(&match damaged {
-            0 => "would store the damaged datafiles of the present anew, which loses no file contents".to_owned(),
+            0 => {
+                "would store any damaged datafile of the present anew, which loses no file contents"
+                    .to_owned()
+            }
             _ => format!(
                 "would copy what is left of {damaged} datafiles, from the backends, the writer's cache and any given \
                  sources, and give up what the files above still lack then. Reading these parts keeps failing, and \

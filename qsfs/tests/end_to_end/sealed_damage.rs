@@ -6,6 +6,7 @@ use crate::harness::patient_three_locations;
 use qsfs_jepsen_tests::losses::{Backends, ThreeLocations};
 use qsfs_jepsen_tests::wait::{holds, wait_for};
 use qsfs_proto::api::Mutation;
+use qsfs_zstor::codec::Stripe;
 use qsfs_zstor::record::EncodingRecord;
 use std::fs;
 
@@ -112,8 +113,13 @@ fn agents_replace_wrong_parity_also_under_retention() {
     };
     backends.seal_flip(&record, (4, 0, 300_000), false);
     retain(&mut cluster);
-    let repaired = cluster.run(&format!("{FSCK} --read-data --repair")).ok();
-    assert_has(&repaired.stdout, &["repaired 1,"]);
+    cluster.run("--local-admin=~/m0 heal pause").ok();
+    cluster.run(&format!("{FSCK} --read-data")).code_is(3);
+    cluster.wait_status("the lost redundancy", |status| {
+        status["volumes"][0]["loss_budget"]["backends"] == 0
+    });
+    cluster.run("--local-admin=~/m0 heal resume").ok();
+    cluster.run(&format!("{FSCK} --read-data --repair")).ok();
     let (record, stripe) = backends.largest_data();
     for key in (0..2).flat_map(|shard| stripe.shard_keys(shard)) {
         backends.delete(&record, key);
@@ -168,10 +174,11 @@ fn a_lost_header_is_reported_and_unchanged_files_come_from_before_a_reencryption
     let Some((mut cluster, backends, _)) = with_files() else {
         return;
     };
-    cluster.run("snapshot rm ~/mnt kept").ok();
+    cluster.shell("head -c 150000 /dev/urandom | tee expected/d/11 > mnt/d/11");
     cluster.run("sync ~/mnt").ok();
     cluster.run("mirror files ~/usb").ok();
-    cluster.shell("chmod 600 mnt/d/11");
+    // The snapshot still has the second file as the mirror has it.
+    cluster.shell("chmod 600 mnt/d/11 mnt/d/12");
     cluster
         .run("key rotate ~/mnt --new-kit ~/rotated.kit --apply")
         .ok();
@@ -191,4 +198,50 @@ fn a_lost_header_is_reported_and_unchanged_files_come_from_before_a_reencryption
         .run(&format!("{repair} --trust-former-keys"))
         .code_is(14);
     assert_eq!(failing(&cluster, "mnt"), ["d/11"]);
+}
+
+/// All files were unreadable, but the status only had a warning about a repair, and `qsfs fsck` found no problem.
+#[test]
+fn a_rebuild_that_meets_wrong_parity_raises_the_finding_and_the_cache_heals_it() {
+    let Some((mut cluster, backends, record)) = with_files() else {
+        return;
+    };
+    let record = backends.seal_flip(&record, (4, 0, 300_000), false);
+    cluster.run("umount ~/mnt").ok();
+    cluster.kill("client");
+    let stripe = Stripe::of(&record).unwrap();
+    for key in [0, 5]
+        .into_iter()
+        .flat_map(|shard| stripe.shard_keys(shard))
+    {
+        backends.delete(&record, key);
+    }
+    cluster.run("scrub start").ok();
+    wait_for_undecryptable(&cluster, 1);
+    cluster.run(FSCK).code_is(14);
+    cluster.mount();
+    wait_for_undecryptable(&cluster, 0);
+    check_on_new_machine(&mut cluster);
+}
+
+/// The mirror got a state without names, which then was the one that an extraction took.
+#[test]
+fn a_mirror_makes_no_state_of_a_journal_that_does_not_decrypt() {
+    let Some((mut cluster, backends, record)) = with_files() else {
+        return;
+    };
+    cluster.destroy("client");
+    let journal = backends.newest_journal();
+    backends.mutate(Mutation::ReportContents {
+        volume: record.volume,
+        datafile: journal.datafile,
+        salt: journal.salt,
+        is_undecryptable: true,
+        has_wrong_parity: false,
+    });
+    wait_for_undecryptable(&cluster, 1);
+    cluster
+        .run("mirror files ~/usb")
+        .code_is(14)
+        .fails_naming(&["does not decrypt"]);
 }

@@ -46,6 +46,8 @@ pub(super) struct VolumeInventory {
     pub(super) is_exact: bool,
     /// The number of datafiles that the files use, and that have no record or do not decrypt.
     pub(super) unrecorded: u64,
+    /// A journal or checkpoint of the present that does not decrypt.
+    pub(super) undecryptable_journal: Option<DatafileId>,
     position: Option<WatchPosition>,
     head_since: Instant,
 }
@@ -71,6 +73,7 @@ impl VolumeInventory {
             time_ms: 0,
             is_exact: false,
             unrecorded: 0,
+            undecryptable_journal: None,
             position: None,
             head_since: Instant::now(),
         }
@@ -97,8 +100,9 @@ impl VolumeInventory {
         let mut volumes = metad.status().await?.volumes.into_iter();
         if let Some(status) = volumes.find(|status| status.name == name.as_str()) {
             self.unrecorded = status.unrecorded;
+            self.undecryptable_journal = None;
             if status.undecryptable > 0 {
-                self.unrecorded += self.count_undecryptable(metad).await?;
+                self.add_undecryptable(metad).await?;
             }
             // A watch would show only with the next head that the volume has released half of its datafiles.
             position = position.filter(|_| status.datafiles >= self.datafiles.len() as u64 / 2);
@@ -121,12 +125,12 @@ impl VolumeInventory {
     }
 
     /// Counts the lost datafiles of the present that have enough shards. A copy of them is just as damaged.
-    async fn count_undecryptable(&self, metad: &MetadClient) -> Result<u64, MetadError> {
-        let (mut count, mut first) = (0, DatafileId(0));
+    async fn add_undecryptable(&mut self, metad: &MetadClient) -> Result<(), MetadError> {
+        let mut first = DatafileId(0);
         loop {
             let mut page = metad.lost_records(self.volume.id, first).await?;
             let Some(last) = page.last() else {
-                return Ok(count);
+                return Ok(());
             };
             first = last.datafile.next();
             page.retain(|record| {
@@ -134,7 +138,12 @@ impl VolumeInventory {
                 record.shards.iter().filter(is_stored).count() >= record.geometry.data()
             });
             let ids = Vec::from_iter(page.iter().map(|record| record.datafile));
-            count += metad.records(self.volume.id, &ids).await?.len() as u64;
+            for record in metad.records(self.volume.id, &ids).await? {
+                match record.stream {
+                    Stream::Data => self.unrecorded += 1,
+                    Stream::Meta => self.undecryptable_journal = Some(record.datafile),
+                }
+            }
         }
     }
 

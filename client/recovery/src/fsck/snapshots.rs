@@ -39,17 +39,14 @@ impl HitFiles {
         }
     }
 
-    /// Returns the paths of those versions of the files that snapshots have, and that use lost bytes. Each comes with
-    /// the names of these snapshots, the oldest first.
-    pub(crate) fn versions(
+    /// Returns those versions of the files that snapshots have, and that use lost bytes.
+    pub(super) fn inodes(
         &self,
         namespace: &Namespace,
         is_lost: &dyn Fn(&FileExtent) -> bool,
-    ) -> Result<Vec<(PathBuf, Vec<OsString>)>, NamespaceError> {
-        let mut names = BTreeMap::new();
+    ) -> Result<BTreeSet<Ino>, NamespaceError> {
         let mut unreadable = BTreeSet::new();
         for snapshot in namespace.snapshots()?.iter().filter(|one| !one.removed) {
-            names.insert(snapshot.number, OsString::from_vec(snapshot.name.clone()));
             for (ino, range) in &self.ranges {
                 let version = ino.in_snapshot(snapshot.number);
                 if has_extent(namespace, version, range.clone(), is_lost)? {
@@ -57,6 +54,21 @@ impl HitFiles {
                 }
             }
         }
+        Ok(unreadable)
+    }
+
+    /// Returns the paths of these versions. Each comes with the names of its snapshots, the oldest first.
+    pub(crate) fn versions(
+        &self,
+        namespace: &Namespace,
+        is_lost: &dyn Fn(&FileExtent) -> bool,
+    ) -> Result<Vec<(PathBuf, Vec<OsString>)>, NamespaceError> {
+        let unreadable = self.inodes(namespace, is_lost)?;
+        let snapshots = namespace.snapshots()?;
+        let named = snapshots
+            .iter()
+            .map(|one| (one.number, OsString::from_vec(one.name.clone())));
+        let names = BTreeMap::from_iter(named);
         let paths = namespace.paths_in_snapshots(&unreadable)?.into_iter();
         let named = |numbers: BTreeSet<u64>| numbers.iter().map(|one| names[one].clone()).collect();
         Ok(paths

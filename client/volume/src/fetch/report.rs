@@ -136,7 +136,8 @@ pub async fn report_contents(
     let warn = |error: &MetadError| {
         tracing::warn!(
             datafile = %record.datafile, %error,
-            "cannot tell metad what a datafile contains; run `qsfs fsck --read-data` as an admin"
+            "cannot report a damaged datafile, which needs upgraded metadata nodes and a certificate that may write; \
+             add --read-data to each `qsfs fsck`"
         );
     };
     let sent = cluster.mutate(report, DEADLINE).await;

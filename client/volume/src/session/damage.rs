@@ -13,7 +13,7 @@ use crate::push::policy::can_meet_policy;
 use crate::push::transfer::TransferContext;
 use qsfs_proto::api::{MetadError, Mutation};
 use qsfs_zstor::id::{DatafileId, Stream};
-use qsfs_zstor::record::{EncodingRecord, ShardState};
+use qsfs_zstor::record::{EncodingRecord, Shard, ShardState};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -142,7 +142,13 @@ async fn needs_rescue(
     }
     // The memory of the machine that has reported it may be at fault, or a backend may have lied.
     let key = context.key.lock().for_earlier_states();
-    if decrypts(&context.backends, &record, &key).await == Ok(true) {
+    // If a shard is to be rebuilt, an agent may have found that impossible.
+    let is_in_place = |shard: &Shard| {
+        shard.state == ShardState::Stored && context.backends.site(shard.backend).is_some()
+    };
+    if record.shards.iter().all(is_in_place)
+        && decrypts(&context.backends, &record, &key).await == Ok(true)
+    {
         report_contents(context.cluster.as_ref(), &record, ContentFaults::default()).await;
         return false;
     }

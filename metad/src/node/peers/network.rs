@@ -212,8 +212,12 @@ impl Network {
         change(&mut self.own_info.lock());
     }
 
-    pub(super) fn record_info(&self, of: MetadId, info: NodeInfo) {
+    pub(super) fn record_info(&self, of: MetadId, mut info: NodeInfo) {
         let mut known = self.peer_infos.lock();
+        // A restart does not change a state, so its sums hold until there are newer ones.
+        if let Some((_, former)) = known.get(&of.0).filter(|_| info.state_sums.is_empty()) {
+            info.state_sums.clone_from(&former.state_sums);
+        }
         known.insert(of.0, (Instant::now(), info));
     }
 

@@ -293,10 +293,10 @@ fn check_datafiles(volume: &VolumeInputs, damaged: u64, found: &mut Vec<Finding>
 fn undecryptable_data(status: &VolumeStatus) -> Finding {
     let name = &status.name;
     let text = format!(
-        "a part of {} of {name} or its retained states does not decrypt, although the disks are intact; faulty memory \
-         does that. `qsfs fsck {name}` names the affected files. The writer saves what its cache has, and `qsfs fsck \
-         {name} --repair --from SOURCE` takes the rest from a mirror. `qsfs fsck {name} --accept-loss` gives up what \
-         nobody has",
+        "a part of {} of {name} or its retained states does not decrypt, or its shards contradict each other; faulty \
+         memory does that. Mount the volume for writing, which saves what its cache and the parity have. `qsfs fsck \
+         {name}` names the files that are left, and `--repair --from SOURCE` takes them from a mirror. `qsfs fsck \
+         {name} --accept-loss` gives up what nobody has",
         units::counted(status.undecryptable, "datafile")
     );
     Finding::new(

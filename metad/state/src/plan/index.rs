@@ -561,6 +561,9 @@ impl Index {
             Some(ContentFault::WrongParity) | None => false,
         };
         one.to_reencode = fault.map_or(one.to_reencode, |fault| fault == ContentFault::WrongParity);
+        if fault == Some(ContentFault::WrongParity) {
+            (one.below_policy, one.budget) = (true, LossBudget::default());
+        }
         self.set(name, Some(one));
         if is_undecryptable && !one.unreadable {
             self.undecryptable.entry(name.0).or_default().insert(name.1);

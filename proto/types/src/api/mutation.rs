@@ -512,6 +512,7 @@ pub enum Mutation {
         locations: Vec<LocationName>,
     },
     /// Client: say what it has found in a stripe whose shards have their hashes. This replaces earlier reports.
+    /// An agent calls a stripe undecryptable if its shards contradict each other.
     #[doc(hidden)]
     ReportContents {
         /// The volume of the datafile.

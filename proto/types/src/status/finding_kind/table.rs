@@ -583,7 +583,8 @@ findings! {
         meaning: "Metadata nodes have different records after the same changes. They compare them after each election, \
             and about once an hour while the cluster changes. Faulty memory can cause that.",
         advice: "Test the memory of the machines that the text names, and run `qsfs fsck` for each volume. If that \
-            finds no problem, the leader is right: remove each node that differs from it with `qsfs metad remove`, and \
-            join it again with an empty directory. Otherwise stop the leader, and check again.",
+            finds no problem, the leader is right. Replace each node that differs from it, as the guide to metadata \
+            nodes says: `qsfs metad remove`, delete its directory, and `qsfs metad join`. Otherwise stop the leader, \
+            let another node lead, at a second home by `qsfs takeover`, and check again.",
     }
 }
