@@ -171,9 +171,9 @@ pub struct RestoreReport {
     /// Those of which the sources have only what was left after the damage.
     #[serde(skip)]
     pub only_remains: BTreeSet<u64>,
-    /// An old disk whose pieces could not all be listed.
+    /// An old disk that may have more than it has given.
     #[serde(skip)]
-    pub unlisted_disk: Option<std::path::PathBuf>,
+    pub failing_disk: Option<std::path::PathBuf>,
     /// Those that are saved whole for the writer.
     #[serde(skip)]
     pub whole: BTreeSet<u64>,

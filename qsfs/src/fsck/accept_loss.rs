@@ -251,7 +251,7 @@ impl AcceptArguments {
         // `--without-copies` passes all of these, so the user must see each one.
         let mut doubts = Vec::from_iter(other_version(outcome));
         let report = outcome.restore.as_ref();
-        if let Some(dir) = report.and_then(|report| report.unlisted_disk.as_ref()) {
+        if let Some(dir) = report.and_then(|report| report.failing_disk.as_ref()) {
             doubts.push(format!(
                 "reads of {} have failed, so it may have more. Check that disk and its cable, and try again",
                 dir.display()

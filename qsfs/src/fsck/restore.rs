@@ -66,12 +66,7 @@ impl RestoreArguments {
             ..sources.copies()
         };
         let restorer = connect(scratch, copies).await?;
-        let damage = sources.index().map(PieceIndex::damage).unwrap_or_default();
-        let unlisted = damage.into_iter().find(|disk| disk.unreadable_files > 0);
-        let mut report = RestoreReport {
-            unlisted_disk: unlisted.map(|disk| disk.dir),
-            ..RestoreReport::default()
-        };
+        let mut report = RestoreReport::default();
         restore(&restorer, &mut report).await?;
         let mut checked = check().await;
         for _ in 1..CHECKS_MAX {
@@ -89,6 +84,7 @@ impl RestoreArguments {
             Ok(outcome) => {
                 let saving = restorer.save_for_writer(&outcome.damaged_datafiles, &mut report);
                 Box::pin(saving).await?;
+                report.failing_disk = sources.index().and_then(PieceIndex::failing_disk);
                 let mut outcome = FsckOutcome {
                     restore: Some(report),
                     ..outcome

@@ -122,6 +122,8 @@ pub(super) struct IndexedDisk {
     pub(super) fingerprint: AtomicU64,
     unreadable_files: Mutex<BTreeSet<u32>>,
     pub(super) damaged_pieces: AtomicU64,
+    /// Whether all reads of some piece have failed.
+    pub(super) has_withheld_piece: AtomicBool,
     /// Whether a read has hung. Nothing more is read from the disk then.
     pub(super) is_silent: AtomicBool,
     /// Reads wait for this lock in their order, which keeps them in sequence. It guards the datafile read last.
@@ -179,6 +181,7 @@ impl PieceIndex {
             fingerprint: AtomicU64::default(),
             unreadable_files: Mutex::default(),
             damaged_pieces: AtomicU64::default(),
+            has_withheld_piece: AtomicBool::default(),
             is_silent: AtomicBool::default(),
             turn: tokio::sync::Mutex::default(),
         };
@@ -520,6 +523,15 @@ impl PieceIndex {
         let mut all: Vec<_> = self.disks.iter().map(of_disk).collect();
         all.retain(|disk| disk.unreadable_files > 0 || disk.damaged_pieces > 0 || disk.is_silent);
         all
+    }
+
+    /// Returns a disk that may have more than it has given: a file was not listed, or nothing of a piece was read.
+    pub fn failing_disk(&self) -> Option<PathBuf> {
+        let failing = self.disks.iter().find(|disk| {
+            disk.has_withheld_piece.load(Ordering::Relaxed)
+                || !disk.unreadable_files.lock().is_empty()
+        });
+        failing.map(|disk| disk.files.pieces.clone())
     }
 }
 

@@ -239,6 +239,11 @@ impl PieceSource for DiskPieces {
                     }
                     failed.insert(key.to_bytes().to_vec());
                 }
+                let has_bytes = |(value, _): &(Bytes, bool)| value.iter().any(|byte| *byte != 0);
+                if !matches!(read, Some((_, true))) && !read.iter().any(has_bytes) {
+                    let disk = &self.index.disks[place.disk];
+                    disk.has_withheld_piece.store(true, Ordering::Relaxed);
+                }
                 if let Some((value, _)) = read {
                     return Some(value);
                 }

@@ -164,17 +164,14 @@ struct ReadFailures {
 }
 
 impl ReadFailures {
-    fn add(&mut self, file: String, has_delivered: bool) {
-        if !has_delivered {
-            self.without_any_byte = Some(file.clone());
-        }
-        self.files.push(file);
-    }
-
     /// Fails if a mirror has stopped answering.
     fn add_mirror(&mut self, copy: MirrorCopy<'_>) -> Result<(), MirrorError> {
         if let Some(file) = copy.unreadable {
-            self.add(format!("{file} in a mirror"), copy.has_delivered);
+            let file = format!("{file} in a mirror");
+            if !copy.has_delivered {
+                self.without_any_byte = Some(file.clone());
+            }
+            self.files.push(file);
         }
         copy.outage.map_or(Ok(()), Err)
     }
@@ -271,8 +268,10 @@ async fn gather_once(
     }
     for StripeSource { holders, .. } in stripes {
         if holders.has_failed.into_inner() {
-            let file = format!("datafile {datafile} on an old disk");
-            failures.add(file, holders.has_delivered.into_inner());
+            // The index knows which disk has delivered nothing.
+            failures
+                .files
+                .push(format!("datafile {datafile} on an old disk"));
         }
     }
     match has_copy && !versions.is_empty() {

@@ -30,6 +30,7 @@ pub(super) struct MirrorCopy<'a> {
     pub(super) outage: Option<MirrorError>,
     /// The file, if a read of it has failed as on a bad sector. A disk that resets gives the same error.
     pub(super) unreadable: Option<String>,
+    /// Whether a chunk was read. The header may come from the page cache.
     pub(super) has_delivered: bool,
 }
 
@@ -110,10 +111,7 @@ impl<'a> MirrorCopy<'a> {
                 self.unreadable = Some(file);
                 None
             }
-            read => {
-                self.has_delivered |= read.is_ok();
-                read.ok()
-            }
+            read => read.ok(),
         }
     }
 }
@@ -133,6 +131,7 @@ impl ObjectSource for MirrorCopy<'_> {
     async fn chunk(&mut self, version: &ObjectVersion, chunk: u32) -> Option<Vec<u8>> {
         let range = version.header.object_range(chunk..chunk + 1);
         let mut cipher = self.read(range.clone()).await?;
+        self.has_delivered = true;
         if version.open(chunk, &cipher).is_none() {
             cipher = self.request(range).await?;
             version.open(chunk, &cipher)?;
@@ -147,7 +146,6 @@ pub(super) struct OutsidePieces<'a> {
     cluster: Option<(&'a ShardClients, &'a EncodingRecord)>,
     /// Whether a read of a disk has failed as on a bad sector. A disk that resets gives the same error.
     pub(super) has_failed: AtomicBool,
-    pub(super) has_delivered: AtomicBool,
 }
 
 impl<'a> OutsidePieces<'a> {
@@ -159,15 +157,12 @@ impl<'a> OutsidePieces<'a> {
             disks: disks.map(|index| (&**index, index.clients())),
             cluster,
             has_failed: AtomicBool::new(false),
-            has_delivered: AtomicBool::new(false),
         }
     }
 
     async fn on_disks(&self, key: PieceKey) -> Option<Bytes> {
         let (index, clients) = self.disks.as_ref()?;
         let value = clients.unverified(BackendId(0), key).await;
-        let has_bytes = value.iter().flatten().any(|byte| *byte != 0);
-        self.has_delivered.fetch_or(has_bytes, Ordering::Relaxed);
         self.has_failed
             .fetch_or(index.take_read_failure(key), Ordering::Relaxed);
         value
