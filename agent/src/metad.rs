@@ -72,9 +72,13 @@ pub trait MetadApi: Send + Sync + 'static {
     async fn swap_shard(&self, swap: ShardSwap) -> Result<(), MetadError>;
     /// Reports damaged and missing shards.
     async fn report_shards(&self, reports: Vec<ShardReport>) -> Result<(), MetadError>;
-    /// Reports that the shards of a stripe have their hashes, but contradict each other.
+    /// Reports that the other shards of a stripe have their hashes, but do not give this one.
     #[doc(hidden)]
-    async fn report_contradiction(&self, _record: &EncodingRecord) -> Result<(), MetadError> {
+    async fn report_contradiction(
+        &self,
+        _record: &EncodingRecord,
+        _shard: u32,
+    ) -> Result<(), MetadError> {
         Ok(())
     }
     /// One page of the shards that records place on a backend, starting after the given record. All shards of one

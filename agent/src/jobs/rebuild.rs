@@ -202,7 +202,7 @@ impl Rebuilder {
         drop(spares);
         // Only a client with the key can tell whether the data or the parity is wrong.
         if matches!(made, Err(JobError::Rebuild(RebuildError::HashMismatch(_))))
-            && let Err(error) = self.cluster.report_contradiction(&record).await
+            && let Err(error) = self.cluster.report_contradiction(&record, job.shard).await
         {
             tracing::warn!(%error, "cannot report shards that contradict each other; run `qsfs fsck --read-data`");
         }

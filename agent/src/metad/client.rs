@@ -60,13 +60,17 @@ impl MetadApi for MetadClient {
             .map(drop)
     }
 
-    async fn report_contradiction(&self, record: &EncodingRecord) -> Result<(), MetadError> {
+    async fn report_contradiction(
+        &self,
+        record: &EncodingRecord,
+        shard: u32,
+    ) -> Result<(), MetadError> {
         let report = Mutation::ReportContents {
             volume: record.volume,
             datafile: record.datafile,
             salt: record.salt,
             is_undecryptable: true,
-            has_wrong_parity: true,
+            has_wrong_parity: shard as usize >= record.geometry.data(),
         };
         self.mutate(report).await.map(drop)
     }

@@ -496,8 +496,8 @@ fn mutate<K: Kv>(
             is_undecryptable,
             has_wrong_parity,
         } => {
-            let fault = content_faults::ContentFault::of(*is_undecryptable, *has_wrong_parity);
-            content_faults::report(state, (*volume, *datafile, *salt), fault)
+            let faults = (*is_undecryptable, *has_wrong_parity);
+            content_faults::report(state, (*volume, *datafile, *salt), faults)
         }
         Mutation::ReportShards { reports } => {
             records::report(state, reports, records::Markable::All)

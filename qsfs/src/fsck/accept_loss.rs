@@ -157,8 +157,8 @@ fn other_version(outcome: &FsckOutcome) -> Option<String> {
     outcome.earlier.doubtful_state.map(|state| {
         format!(
             "state {state} of a mirror may have a damaged file. It was not used, because the file has changed, or the \
-             state cannot be read or has a retired key. Get the files that `qsfs fsck` lists with `qsfs extract \
-             --state {state}`, and look at them"
+             state cannot be read or needs --trust-former-keys. Get the files that `qsfs fsck` lists with `qsfs \
+             extract --state {state}`, and look at them"
         )
     })
 }
@@ -267,8 +267,8 @@ impl AcceptArguments {
         };
         if let Some(id) = outcome.damaged_datafiles.iter().find(is_lacking) {
             doubts.push(format!(
-                "the sources lack datafile {id}, but may have its files from before a compaction. First try to get \
-                 the files that `qsfs fsck` lists with `qsfs extract`"
+                "the sources lack a good copy of datafile {id}, but may have its files from before a compaction. First \
+                 try to get the files that `qsfs fsck` lists with `qsfs extract`"
             ));
         }
         match doubts.is_empty() {

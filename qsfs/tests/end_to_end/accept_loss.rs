@@ -507,7 +507,15 @@ fn a_mirror_saves_the_only_shard_that_is_left() {
     assert!((20..=24).contains(&lost), "{lost}");
 
     // A disk that failed while it was copied left zeros in the mirror for good.
-    cluster.shell("dd if=/dev/zero of=$(find usb -name 'partial-*' -size +5M) seek=100 count=500 conv=notrunc");
+    let path = cluster.path(cluster.shell("find usb -name 'partial-*' -size +5M").trim());
+    let mut object = fs::read(&path).unwrap();
+    object.truncate(object.len() - blake3::OUT_LEN);
+    object[50_000..300_000].fill(0);
+    fs::write(
+        &path,
+        [&object[..], blake3::hash(&object).as_bytes()].concat(),
+    )
+    .unwrap();
     assert!(failing_in_mirror(&mut cluster, "less").len() > lost);
     cluster.run("mirror files ~/usb --check=all");
     assert_eq!(failing_in_mirror(&mut cluster, "again").len(), lost);

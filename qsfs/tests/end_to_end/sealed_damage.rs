@@ -245,3 +245,24 @@ fn a_mirror_makes_no_state_of_a_journal_that_does_not_decrypt() {
         .code_is(14)
         .fails_naming(&["does not decrypt"]);
 }
+
+/// No rebuild could give the hash of the wrong shard, so a retained state stayed without its redundancy.
+#[test]
+fn wrong_parity_that_is_lost_is_replaced_under_retention() {
+    let Some((mut cluster, backends, record)) = with_files() else {
+        return;
+    };
+    let sealed = backends.seal_flip(&record, (4, 0, 300_000), false);
+    retain(&mut cluster);
+    backends.delete(&sealed, Stripe::of(&sealed).unwrap().piece_key(4, 0));
+    cluster.run("scrub start").ok();
+    wait_for("another stripe of the same datafile", || {
+        let now = backends.largest_data().0;
+        holds(
+            now.datafile == sealed.datafile && now.salt != sealed.salt,
+            format!("{now:?}"),
+        )
+    });
+    wait_for_undecryptable(&cluster, 0);
+    cluster.run(&format!("{FSCK} --state 1 --read-data")).ok();
+}

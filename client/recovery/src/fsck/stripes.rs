@@ -431,18 +431,23 @@ impl<'a> StripeChecker<'a> {
                 }
             }
         }
+        let is_listed = self.listed.lock().contains(&record.datafile);
+        let is_parity = |(shard, _): &(u32, PieceFault)| *shard as usize >= record.geometry.data();
+        let has_data_shards = shards.iter().all(is_parity);
+        // If all chunks open from the data shards, an agent has failed to rebuild parity that was wrong.
+        let lacks_parity = is_listed && has_data_shards && lost.is_empty() && !shards.is_empty();
         let faults = ContentFaults {
             is_undecryptable: has_wrong_data || !lost.is_empty(),
-            has_wrong_parity: health.has_wrong_parity(),
+            has_wrong_parity: health.has_wrong_parity() || lacks_parity,
         };
         // Only a client finds these faults. A check of all shards also ends a report that was wrong.
         let is_news = match faults == ContentFaults::default() {
-            true => shards.is_empty() && self.listed.lock().contains(&record.datafile),
+            true => shards.is_empty() && is_listed,
             false => health.can_read(0..record.object_bytes),
         };
         if is_news {
             report_contents(self.context.cluster.as_ref(), record, faults).await;
         }
-        (shards, lost, faults.has_wrong_parity)
+        (shards, lost, health.has_wrong_parity())
     }
 }

@@ -146,10 +146,14 @@ async fn needs_rescue(
     let is_in_place = |shard: &Shard| {
         shard.state == ShardState::Stored && context.backends.site(shard.backend).is_some()
     };
-    if record.shards.iter().all(is_in_place)
-        && decrypts(&context.backends, &record, &key).await == Ok(true)
+    let (data, parity) = record.shards.split_at(record.geometry.data());
+    if data.iter().all(is_in_place) && decrypts(&context.backends, &record, &key).await == Ok(true)
     {
-        report_contents(context.cluster.as_ref(), &record, ContentFaults::default()).await;
+        let faults = ContentFaults {
+            is_undecryptable: false,
+            has_wrong_parity: !parity.iter().all(is_in_place),
+        };
+        report_contents(context.cluster.as_ref(), &record, faults).await;
         return false;
     }
     if record.stream == Stream::Meta {

@@ -22,16 +22,6 @@ pub(crate) enum ContentFault {
     WrongParity,
 }
 
-impl ContentFault {
-    pub(super) const fn of(is_undecryptable: bool, has_wrong_parity: bool) -> Option<Self> {
-        match (is_undecryptable, has_wrong_parity) {
-            (true, _) => Some(Self::Undecryptable),
-            (false, true) => Some(Self::WrongParity),
-            (false, false) => None,
-        }
-    }
-}
-
 fn key(record: &EncodingRecord) -> RowKey {
     Key::of(Table::ContentFault)
         .bytes(record.volume.as_bytes())
@@ -42,18 +32,25 @@ fn key(record: &EncodingRecord) -> RowKey {
 pub(super) fn report<K: Kv>(
     state: &mut State<K>,
     (volume, datafile, salt): (VolumeId, DatafileId, Salt),
-    fault: Option<ContentFault>,
+    (is_undecryptable, has_wrong_parity): (bool, bool),
 ) -> Result<Applied, ApplyCommandError> {
     let record = state.record(volume, datafile)?;
-    if let Some(record) = record.filter(|record| record.salt == salt)
-        && (state.content_fault(&record)?, fault)
-            != (
-                Some(ContentFault::Accepted),
-                Some(ContentFault::Undecryptable),
-            )
-    {
-        state.set_content_fault(&record, fault)?;
-    }
+    let Some(record) = record.filter(|record| record.salt == salt) else {
+        return Ok(Applied::Done);
+    };
+    let fault = match (
+        state.content_fault(&record)?,
+        is_undecryptable,
+        has_wrong_parity,
+    ) {
+        (known @ Some(ContentFault::Accepted), true, _) => known,
+        // A client has decrypted the data shards, so it is known which side of the contradiction is wrong.
+        (known @ Some(ContentFault::WrongParity), true, true) => known,
+        (_, true, _) => Some(ContentFault::Undecryptable),
+        (_, false, true) => Some(ContentFault::WrongParity),
+        (_, false, false) => None,
+    };
+    state.set_content_fault(&record, fault)?;
     Ok(Applied::Done)
 }
 
