@@ -79,7 +79,8 @@ impl Unpushed {
         Self::load_with_lost(media, state, (kept, &BTreeSet::new()), scratch)
     }
 
-    /// Like [`Self::load`], and also finds the files that use these committed datafiles, whose records are gone.
+    /// Like [`Self::load`], and also finds the files that use these committed datafiles, whose records are gone. The
+    /// journals among them count as not pushed.
     #[doc(hidden)]
     pub fn load_with_lost(
         media: &Arc<dyn Media>,
@@ -88,7 +89,7 @@ impl Unpushed {
         scratch: &Path,
     ) -> Result<Self, MountError> {
         let names = names_in(media, &kept.dir)?;
-        let metas = |which: fn(&DatafileName) -> bool| -> Vec<MetaDatafile> {
+        let metas = |which: &dyn Fn(&DatafileName) -> bool| -> Vec<MetaDatafile> {
             let of_stream = names.iter().filter(|name| name.stream == Stream::Meta);
             let meta = |name: &DatafileName| MetaDatafile {
                 id: name.id,
@@ -97,10 +98,12 @@ impl Unpushed {
             of_stream.filter(|name| which(name)).map(meta).collect()
         };
         let mut damage = Vec::new();
-        let namespace = rebuild(media, &metas(|_| true), scratch, &mut damage)?;
-        let unpushed = metas(|name| name.stage != Stage::Pushed);
-        let lacks_earlier_changes = kept.aside
-            && metas(|name| name.stage == Stage::Pushed).is_empty()
+        let namespace = rebuild(media, &metas(&|_| true), scratch, &mut damage)?;
+        let is_pushed =
+            |name: &DatafileName| name.stage == Stage::Pushed && !lost.contains(&name.id);
+        let unpushed = metas(&|name| !is_pushed(name));
+        // Only a push removes the journals before a checkpoint, so the volume has gone back behind that push.
+        let lacks_earlier_changes = metas(&is_pushed).is_empty()
             && unpushed
                 .first()
                 .is_some_and(|first| matches!(checkpoint_in(media, first), Ok(Some(_))));
@@ -115,6 +118,7 @@ impl Unpushed {
                 Ok(())
             });
         }
+        damage.extend(changes.describe_snapshots(&namespace)?);
         let changed = changes.find(&namespace, (&source, lost), &mut damage)?;
         let options = FileSystemOptions {
             read_only: true,

@@ -15,7 +15,7 @@ pub(crate) mod history;
 pub(crate) mod offline;
 pub(crate) mod repair;
 pub mod replay;
-mod taken_back;
+pub(crate) mod taken_back;
 
 use crate::error::MountError;
 use crate::fetch::Fetcher;

@@ -4,6 +4,7 @@
 //! the report current automatically. The functions here also serve state directories without a mount. All but
 //! [`report`] block.
 
+pub(crate) mod exports;
 pub(crate) mod queued;
 
 use crate::cluster::Cluster;
@@ -12,14 +13,16 @@ use crate::lease::host_name;
 use crate::state::{ClientFile, StateLock, io};
 use crate::store::fenced_data::set_aside;
 use crate::store::layout::{Stage, StateDir};
-use crate::store::open::{local_names, names_in};
+use crate::store::open::local_names;
 use crate::unpushed_epochs::kept_aside;
+use exports::{ExportNotes, unpushed_in};
 use qsfs_disk::media::{DiskMedia, Media};
 use qsfs_fs::namespace::{Namespace, WriterTerm};
 use qsfs_proto::api::{Mutation, StrandedData};
-use qsfs_zstor::id::{ClientId, Epoch, Stream, VolumeId};
+use qsfs_zstor::id::{ClientId, DatafileId, Epoch, Stream, VolumeId};
+use std::collections::BTreeSet;
 use std::io::ErrorKind;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -27,8 +30,17 @@ fn disk() -> Arc<dyn Media> {
     Arc::new(DiskMedia)
 }
 
-fn export_note(dir: &StateDir, epoch: Epoch) -> PathBuf {
-    dir.exported().join(format!("epoch-{epoch}"))
+/// Returns the unpushed datafiles of an epoch: those that were kept aside, or else those that are still in place.
+fn unpushed_of(dir: &StateDir, epoch: Epoch) -> Result<BTreeSet<DatafileId>, MountError> {
+    let kept = kept_aside(&disk(), dir)?
+        .into_iter()
+        .find(|kept| kept.epoch == epoch);
+    unpushed_in(&kept.map_or_else(|| dir.datafiles(), |kept| kept.dir))
+}
+
+/// Whether the changes that are still in place were exported.
+pub(crate) fn is_exported_in_place(dir: &StateDir, epoch: Epoch) -> Result<bool, MountError> {
+    Ok(ExportNotes(dir).covers(epoch, &unpushed_in(&dir.datafiles())?))
 }
 
 pub(crate) fn describe(dir: &StateDir, epoch: Epoch, kept_aside: bool) -> StrandedData {
@@ -43,27 +55,18 @@ pub(crate) fn describe(dir: &StateDir, epoch: Epoch, kept_aside: bool) -> Strand
 /// Whether the unpushed changes of an epoch are no longer reported.
 #[doc(hidden)]
 pub fn is_exported(dir: &StateDir, epoch: Epoch) -> bool {
-    export_note(dir, epoch).exists()
+    unpushed_of(dir, epoch).is_ok_and(|unpushed| ExportNotes(dir).covers(epoch, &unpushed))
 }
 
 /// Notes that all unpushed changes of an epoch were exported, so that they are no longer reported.
 pub fn note_exported(dir: &StateDir, epoch: Epoch) -> Result<(), MountError> {
-    let note = export_note(dir, epoch);
-    std::fs::create_dir_all(dir.exported())
-        .and_then(|()| std::fs::write(&note, ""))
-        .map_err(|error| io("write", &note, &error))
+    ExportNotes(dir).add(epoch, &unpushed_of(dir, epoch)?)
 }
 
 /// Returns the oldest changes that were kept aside and not exported.
-pub(crate) fn find_kept_aside(
-    media: &Arc<dyn Media>,
-    dir: &StateDir,
-) -> Result<Option<StrandedData>, MountError> {
-    for kept in kept_aside(media, dir)? {
-        let names = names_in(media, &kept.dir)?;
-        if names.iter().any(|name| name.stage != Stage::Pushed) && !is_exported(dir, kept.epoch) {
-            return Ok(Some(describe(dir, kept.epoch, true)));
-        }
+pub(crate) fn find_kept_aside(dir: &StateDir) -> Result<Option<StrandedData>, MountError> {
+    if let Some(epoch) = ExportNotes(dir).first_left_out()? {
+        return Ok(Some(describe(dir, epoch, true)));
     }
     // These belong to no epoch.
     let has_trees = !queued::unexported_trees(dir).is_empty();
@@ -99,10 +102,14 @@ pub fn has_unpushed(dir: &StateDir) -> Result<bool, MountError> {
 /// Returns the changes of a state directory that are neither committed nor exported. No mount may be writing to the
 /// directory.
 pub fn find(dir: &StateDir) -> Result<Option<StrandedData>, MountError> {
-    let aside = find_kept_aside(&disk(), dir)?;
+    let aside = find_kept_aside(dir)?;
     Ok(match ClientFile::load(dir)? {
         Some(_) if aside.is_none() && queued::has_queue(dir) => Some(queued::describe_queue(dir)),
-        Some(file) if aside.is_none() && has_unpushed(dir)? && !is_exported(dir, file.epoch()) => {
+        Some(file)
+            if aside.is_none()
+                && has_unpushed(dir)?
+                && !is_exported_in_place(dir, file.epoch())? =>
+        {
             Some(describe(dir, file.epoch(), false))
         }
         _ => aside,

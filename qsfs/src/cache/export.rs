@@ -1,7 +1,8 @@
 //! `qsfs cache export`: list or copy stranded files. They come from a state directory, and from the backends if the
 //! losing side of a takeover has pushed them.
 
-use super::{forks, write_behind};
+use super::forks::{self, ForkNotes};
+use super::write_behind;
 use crate::exit::{self, CommandError};
 use crate::output::{TextTable, print, print_json};
 use crate::units;
@@ -18,12 +19,12 @@ use qsfs_recovery::unpushed::{
 };
 use qsfs_volume::control::{Client, requests};
 use qsfs_volume::error::MountError;
-use qsfs_volume::internal::INCOMPLETE_SUFFIX;
+use qsfs_volume::internal::{ExportNotes, INCOMPLETE_SUFFIX, undone_pushes, unpushed_in};
 use qsfs_volume::kit::RecoveryKit;
 use qsfs_volume::state::{ClientFile, StateLock, lock};
 use qsfs_volume::store::layout::{Stage, StateDir};
 use qsfs_volume::store::open::names_in;
-use qsfs_zstor::id::{DatafileId, Stream};
+use qsfs_zstor::id::{DatafileId, Epoch, Stream};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::fs::Permissions;
@@ -33,8 +34,6 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use tempfile::TempDir;
 use tokio::runtime::Handle;
-
-const RECORDS_PER_REQUEST: usize = 256;
 
 /// Arguments of `qsfs cache export`.
 #[derive(Debug, Args)]
@@ -61,6 +60,10 @@ struct EpochExport {
     unpushed: Unpushed,
     /// The newest journal, if the changes are on the backends.
     journal: Option<DatafileId>,
+    /// The takeover that has left the changes on the backends.
+    fork: Option<Epoch>,
+    /// The local datafiles that have the changes.
+    datafiles: BTreeSet<DatafileId>,
     exported: Option<Exported>,
     _scratch: TempDir,
 }
@@ -89,10 +92,19 @@ pub(crate) async fn run(
         BTreeSet::new()
     });
     let (kept, unmounted) = kept(&media, &state, !lost.is_empty()).await?;
+    let notes = ExportNotes(&state);
+    if arguments.to.is_some()
+        && let Err(error) = notes.note_begun()
+    {
+        warn(&format!(
+            "a discard will not check what this export leaves out: {error}"
+        ));
+    }
     let mut found = Vec::new();
     for kept in kept {
         let scratch = private_scratch()?;
         let lost = if kept.aside { &BTreeSet::new() } else { &lost };
+        let datafiles = &unpushed_in(&kept.dir)? | lost;
         let names = scratch.path();
         let load = || {
             anyhow::Ok(Unpushed::load_with_lost(
@@ -105,23 +117,32 @@ pub(crate) async fn run(
         found.push(EpochExport {
             unpushed: tokio::task::block_in_place(load)?,
             journal: None,
+            fork: None,
+            datafiles,
             exported: None,
             _scratch: scratch,
         });
     }
     // Skip a mount that had nothing unpushed when it was killed.
-    found.retain(|found| {
+    let (unchanged, found): (Vec<_>, Vec<_>) = found.into_iter().partition(|found| {
         let unpushed = &found.unpushed;
-        unpushed.kept.aside || !(unpushed.changed.is_empty() && unpushed.damage.is_empty())
+        !unpushed.kept.aside
+            && unpushed.changed.is_empty()
+            && unpushed.damage.is_empty()
+            && !unpushed.lacks_earlier_changes()
     });
-    let mut found = with_pushed(found, &state, cluster).await?;
+    let (mut found, fork_notes) = with_pushed(found, &state, cluster).await?;
     let mut trees = Vec::new();
     if let Some(target) = &arguments.to {
+        note_forks(&found, fork_notes.as_ref());
         export(&mut found, &media, &state, target, cluster).await?;
+        note_forks(&found, fork_notes.as_ref());
         trees = tokio::task::block_in_place(|| {
             write_behind::export(&state, unmounted.is_some(), target)
         })?;
-        if let Err(error) = note_exported(&found, &state, unmounted.is_some(), cluster).await {
+        if let Err(error) =
+            note_exported((&found, &unchanged), &state, unmounted.is_some(), cluster).await
+        {
             warn(&format!("the finding DATA_STRANDED may stay: {error:#}"));
         }
     }
@@ -164,11 +185,15 @@ async fn run_with_kit(
     cluster: &ClusterChoice,
 ) -> anyhow::Result<()> {
     let kit = RecoveryKit::load(path)?;
-    let reader = ForkReader::new(cluster.connect_with_kit(&kit)?.context(), &kit)?;
+    let connection = cluster.connect_with_kit(&kit)?;
+    let reader = ForkReader::new(connection.context(), &kit)?;
     let mut found = load_pushed(&reader, &forks::stranded(&reader).await?, &[]).await?;
     if let Some(target) = &arguments.to {
+        let notes = ForkNotes::of(&connection, kit.volume_id);
+        note_forks(&found, notes.as_ref());
         let target = create_target(target)?;
         found.iter_mut().for_each(|found| found.write_to(&target));
+        note_forks(&found, notes.as_ref());
     }
     match arguments.json {
         true => print_json("unpushed", &found.iter().map(as_json).collect::<Vec<_>>())?,
@@ -197,6 +222,8 @@ async fn load_pushed(
         found.push(EpochExport {
             unpushed: reader.load(fork, &local, scratch.path()).await?,
             journal: fork.stranded.last().copied(),
+            fork: Some(fork.epoch),
+            datafiles: BTreeSet::new(),
             exported: None,
             _scratch: scratch,
         });
@@ -218,20 +245,21 @@ async fn with_pushed(
     mut local: Vec<EpochExport>,
     state: &StateDir,
     cluster: &ClusterChoice,
-) -> anyhow::Result<Vec<EpochExport>> {
+) -> anyhow::Result<(Vec<EpochExport>, Option<ForkNotes>)> {
     let asked = async {
         let (connection, kit) = qsfs_admin::stranded::connect_in(cluster, state)?;
         let reader = ForkReader::new(connection.context(), &kit)?;
-        anyhow::Ok((forks::stranded(&reader).await?, reader))
+        let notes = ForkNotes::of(&connection, kit.volume_id);
+        anyhow::Ok((forks::stranded(&reader).await?, reader, notes))
     };
-    let mut found = match asked.await {
-        Ok((forks, reader)) => load_pushed(&reader, &forks, &local).await?,
+    let (mut found, notes) = match asked.await {
+        Ok((forks, reader, notes)) => (load_pushed(&reader, &forks, &local).await?, notes),
         Err(error) => {
             warn(&format!(
                 "stranded data on the backends is left out: {}",
                 exit::message(&error)
             ));
-            Vec::new()
+            (Vec::new(), None)
         }
     };
     for EpochExport {
@@ -259,7 +287,7 @@ async fn with_pushed(
         }
     }
     found.append(&mut local);
-    Ok(found)
+    Ok((found, notes))
 }
 
 fn create_target(target: &Path) -> anyhow::Result<PathBuf> {
@@ -293,61 +321,83 @@ fn describe_copy(tree: &Path) -> String {
     )
 }
 
-/// Ends the finding about the epochs that were exported completely. A running mount tells metad itself.
+/// Whether all changes of the same writer were exported. The part on the backends may have left files to the local
+/// part, and the other way round.
+fn is_epoch_complete(found: &[EpochExport], one: &EpochExport) -> bool {
+    let epoch = one.unpushed.kept.epoch;
+    found
+        .iter()
+        .all(|other| other.unpushed.kept.epoch != epoch || other.is_complete())
+}
+
+/// Notes for `qsfs cache discard --volume` how far the export of each history on the backends has come.
+fn note_forks(found: &[EpochExport], notes: Option<&ForkNotes>) {
+    for one in found {
+        let journal = one.journal.filter(|_| is_epoch_complete(found, one));
+        if let (Some(notes), Some(fork)) = (notes, one.fork)
+            && let Err(error) = notes.note(fork, journal)
+        {
+            warn(&format!(
+                "a discard cannot check what this export leaves out: {error:#}"
+            ));
+        }
+    }
+}
+
+/// Ends the finding about the epochs that were exported completely, or have no file to export. A running mount tells
+/// metad itself.
 async fn note_exported(
-    found: &[EpochExport],
+    (found, unchanged): (&[EpochExport], &[EpochExport]),
     state: &StateDir,
     is_unmounted: bool,
     cluster: &ClusterChoice,
 ) -> anyhow::Result<()> {
-    // The part on the backends may have left files to the local part, and the other way round.
-    let is_complete = |epoch| {
-        found
-            .iter()
-            .all(|one| one.unpushed.kept.epoch != epoch || one.is_complete())
-    };
-    for one in found
-        .iter()
-        .filter(|one| is_complete(one.unpushed.kept.epoch))
-    {
+    let notes = ExportNotes(state);
+    let complete = found.iter().filter(|one| is_epoch_complete(found, one));
+    for one in complete.chain(unchanged) {
         match one.journal {
             Some(journal) => forks::note_exported(state, journal)?,
-            None => qsfs_volume::stranded::note_exported(state, one.unpushed.kept.epoch)?,
+            None => notes.add(one.unpushed.kept.epoch, &one.datafiles)?,
         }
     }
-    match is_unmounted {
-        true => qsfs_admin::stranded::report_in(cluster, state).await,
-        false => Ok(()),
+    if !is_unmounted {
+        return Ok(());
     }
+    notes.add_queue()?;
+    qsfs_admin::stranded::report_in(cluster, state).await
 }
 
-/// Returns the cached datafiles without a record, if the files of the volume use any such datafile.
+/// Returns the pushed datafiles whose local copies may be the last ones: those that the volume has gone back behind,
+/// and the cached ones without a record, if the files of the volume use any such datafile.
 async fn last_copies(
     media: &Arc<dyn Media>,
     state: &StateDir,
     cluster: &ClusterChoice,
 ) -> anyhow::Result<BTreeSet<DatafileId>> {
     // The export itself reports a directory that cannot be read.
-    let mut cached = names_in(media, &state.datafiles()).unwrap_or_default();
-    cached.retain(|name| (name.stream, name.stage) == (Stream::Data, Stage::Pushed));
-    let cached = Vec::from_iter(cached.iter().map(|name| name.id));
-    let mut lost = BTreeSet::new();
-    if cached.is_empty() {
-        return Ok(lost);
+    let mut pushed = names_in(media, &state.datafiles()).unwrap_or_default();
+    pushed.retain(|name| name.stage == Stage::Pushed);
+    if pushed.is_empty() {
+        return Ok(BTreeSet::new());
     }
     let (connection, kit) = qsfs_admin::stranded::connect_in(cluster, state)?;
     let metad = connection.client();
+    let undone = undone_pushes(metad, media, state, kit.volume_id).await?;
+    pushed.retain(|name| name.stream == Stream::Data);
+    if pushed.is_empty() || !undone.is_empty() {
+        return Ok(undone);
+    }
     let name = metad.volume_by_id(kit.volume_id).await?.name;
     let volumes = metad.status().await?.volumes;
+    let mut lost = BTreeSet::new();
     if volumes
         .iter()
         .any(|one| one.name == name.as_str() && one.unrecorded > 0)
     {
+        let cached = Vec::from_iter(pushed.iter().map(|name| name.id));
         lost.extend(&cached);
-        for page in cached.chunks(RECORDS_PER_REQUEST) {
-            for record in metad.records(kit.volume_id, page).await? {
-                lost.remove(&record.datafile);
-            }
+        for record in metad.records(kit.volume_id, &cached).await? {
+            lost.remove(&record.datafile);
         }
     }
     Ok(lost)
@@ -508,7 +558,8 @@ fn show(
                 kept.epoch
             ),
             None => format!(
-                "epoch {}, in {}: {count} files and directories changed since the last push; {why}\n",
+                "epoch {}, in {}: {count} files and directories changed since the last push that the volume has; \
+                 {why}\n",
                 kept.epoch,
                 kept.dir.display(),
             ),

@@ -1,13 +1,16 @@
 //! The part of `qsfs cache export` and `qsfs cache discard` that concerns the pushes of a takeover's losing side.
 
 use crate::output::notice;
+use anyhow::Context as _;
 use qsfs_admin::connection::ClusterConnection;
 use qsfs_fuse_client::run::MountOptions;
 use qsfs_proto::api::Mutation;
 use qsfs_proto::internal::VolumeFork;
 use qsfs_recovery::internal::{ForkCheck, ForkReader};
 use qsfs_volume::store::layout::StateDir;
-use qsfs_zstor::id::{DatafileId, VolumeId};
+use qsfs_zstor::id::{DatafileId, Epoch, VolumeId};
+use std::fs::DirBuilder;
+use std::os::unix::fs::DirBuilderExt as _;
 use std::path::PathBuf;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -43,16 +46,52 @@ pub(super) async fn stranded(reader: &ForkReader) -> anyhow::Result<Vec<VolumeFo
     Ok(found.forks)
 }
 
-/// Returns the newest journal of each stranded history.
+/// Returns the newest journal of each stranded history, with the epoch of the takeover that has left it behind.
 pub(super) async fn newest_journals(
     connection: &ClusterConnection,
     volume: VolumeId,
-) -> anyhow::Result<Vec<DatafileId>> {
+) -> anyhow::Result<Vec<(Epoch, DatafileId)>> {
     let forks = connection.client().forks(volume).await?.forks;
     Ok(forks
         .iter()
-        .filter_map(|fork| fork.stranded.last().copied())
+        .filter_map(|fork| Some((fork.epoch, *fork.stranded.last()?)))
         .collect())
+}
+
+/// What this user has exported of the stranded histories of a volume, with a kit or with any state directory.
+pub(super) struct ForkNotes(PathBuf);
+
+impl ForkNotes {
+    /// Returns `None` if this user has no directory for local data.
+    pub(super) fn of(connection: &ClusterConnection, volume: VolumeId) -> Option<Self> {
+        let dir = connection.state_dir().ok()?;
+        Some(Self(dir.join("exported").join(volume.to_string())))
+    }
+
+    fn path(&self, fork: Epoch) -> PathBuf {
+        self.0.join(format!("takeover-{fork}"))
+    }
+
+    /// Notes that an export has begun, or that it has all changes up to a journal.
+    pub(super) fn note(&self, fork: Epoch, journal: Option<DatafileId>) -> anyhow::Result<()> {
+        let path = self.path(fork);
+        if journal.is_none() && path.exists() {
+            return Ok(());
+        }
+        let text = journal.map(|journal| journal.to_string());
+        // The directories above also get the kits of this user.
+        DirBuilder::new()
+            .recursive(true)
+            .mode(0o700)
+            .create(&self.0)
+            .and_then(|()| std::fs::write(&path, text.unwrap_or_default()))
+            .with_context(|| format!("writing {}", path.display()))
+    }
+
+    /// Whether an export has begun, but lacks some of the changes up to this journal.
+    pub(super) fn has_left_out(&self, fork: Epoch, journal: DatafileId) -> bool {
+        std::fs::read_to_string(self.path(fork)).is_ok_and(|text| text != journal.to_string())
+    }
 }
 
 fn export_note(state: &StateDir, journal: DatafileId) -> PathBuf {

@@ -1,7 +1,11 @@
 //! `qsfs cache discard`: give up stranded changes.
+//!
+//! An owner who has run an export relies on it. So a discard deletes nothing that this export has left out, unless the
+//! owner accepts that loss. Without an export, the owner gives the changes up unseen, and the plan says so.
 
-use super::forks;
+use super::forks::{self, ForkNotes};
 use super::write_behind::size_of_tree;
+use crate::exit::CommandError;
 use crate::output::{print, print_plan};
 use crate::units;
 use anyhow::{Context as _, bail, ensure};
@@ -9,14 +13,21 @@ use clap::Args;
 use qsfs_admin::connection::ClusterConnection;
 use qsfs_admin::internal::ClusterChoice;
 use qsfs_admin::stranded::{connect_in, report_in};
+use qsfs_disk::media::{DiskMedia, Media};
+use qsfs_proto::ErrorKind;
 use qsfs_proto::api::{MetadError, Mutation};
+use qsfs_volume::control::{Client, requests};
 use qsfs_volume::error::MountError;
-use qsfs_volume::internal::{queue_bytes, queue_dir, stranded_trees};
+use qsfs_volume::internal::{
+    ExportNotes, queue_bytes, queue_dir, stranded_trees, undone_pushes, unpushed_in,
+};
 use qsfs_volume::state::{ClientFile, lock};
 use qsfs_volume::store::layout::StateDir;
 use qsfs_volume::stranded;
-use qsfs_zstor::id::{ClientId, VolumeName};
+use qsfs_zstor::id::{ClientId, DatafileId, VolumeName};
+use std::collections::BTreeSet;
 use std::path::PathBuf;
+use std::sync::Arc;
 
 /// Arguments of `qsfs cache discard`.
 #[derive(Debug, Args)]
@@ -38,6 +49,39 @@ pub(crate) struct DiscardArguments {
     /// Carry out the plan; without this option it is only printed
     #[arg(long)]
     apply: bool,
+    /// Carry out the plan even if an export has left out some of these changes
+    #[arg(long, requires = "apply", conflicts_with = "client")]
+    accept_loss: bool,
+}
+
+impl DiscardArguments {
+    /// Refuses to delete what an export has left out, unless the owner insists. Returns the warning for the plan.
+    /// `source` is the option with which an export finds these changes.
+    fn check_export(&self, is_left_out: bool, source: &str) -> anyhow::Result<&'static str> {
+        if is_left_out && self.apply && !self.accept_loss {
+            let text = format!(
+                "these changes were not deleted, because the export has left out some of them, or more were found \
+                 since. Repeat `qsfs cache export {source} --to DIR` until it exits with 0. To give up what it lacks, \
+                 add --accept-loss"
+            );
+            return Err(CommandError::new(ErrorKind::FindingsRemain, text).into());
+        }
+        Ok(match is_left_out {
+            true => {
+                "\nwarning: the export has left out some of these changes, so this needs --accept-loss"
+            }
+            false => "",
+        })
+    }
+
+    /// Like [`Self::check_export`], for changes in a state directory.
+    fn check_export_of(&self, state: &StateDir, is_exported: bool) -> anyhow::Result<&'static str> {
+        if !is_exported && !ExportNotes(state).has_begun() {
+            return Ok("\nwarning: these changes were not exported");
+        }
+        let source = format!("--state-dir {}", state.root().display());
+        self.check_export(!is_exported, &source)
+    }
 }
 
 pub(super) async fn discard(
@@ -50,10 +94,10 @@ pub(super) async fn discard(
             let had_pushed = delete_exported(&state, cluster, arguments.apply).await?;
             match had_pushed && !state.aside().exists() {
                 true => Ok(()),
-                false => delete(&state, cluster, arguments.apply).await,
+                false => delete(&state, cluster, arguments).await,
             }
         }
-        (None, Some(name), None) => delete_pushed(&cluster.connect()?, name, arguments.apply).await,
+        (None, Some(name), None) => delete_pushed(&cluster.connect()?, name, arguments).await,
         (None, Some(name), Some(client)) => {
             end_finding(&cluster.connect()?, name, client, arguments.apply).await
         }
@@ -65,23 +109,27 @@ pub(super) async fn discard(
 async fn delete_pushed(
     connection: &ClusterConnection,
     name: &VolumeName,
-    apply: bool,
+    arguments: &DiscardArguments,
 ) -> anyhow::Result<()> {
     let volume = match (connection.volume(name).await, name.as_str().parse()) {
         (Ok(volume), _) => volume.id,
         (Err(_), Ok(id)) => id,
         (Err(error), Err(_)) => return Err(error),
     };
-    let journals = forks::newest_journals(connection, volume).await?;
-    if journals.is_empty() {
+    let newest = forks::newest_journals(connection, volume).await?;
+    if newest.is_empty() {
         return print(
             "nothing to discard on the backends; for the changes of a machine, give --state-dir or --client\n",
         );
     }
-    print_plan(
-        &forks::discard(connection, volume, &journals, apply).await?,
-        apply,
-    )
+    let is_left_out = ForkNotes::of(connection, volume).is_some_and(|notes| {
+        let mut newest = newest.iter();
+        newest.any(|(fork, journal)| notes.has_left_out(*fork, *journal))
+    });
+    let warning = arguments.check_export(is_left_out, "--kit FILE")?;
+    let journals = Vec::from_iter(newest.into_iter().map(|(_, journal)| journal));
+    let plan = forks::discard(connection, volume, &journals, arguments.apply).await?;
+    print_plan(&(plan + warning), arguments.apply)
 }
 
 /// Deletes the stranded data on the backends that was exported with this state directory. Returns whether there is any.
@@ -95,7 +143,8 @@ async fn delete_exported(
         return Ok(false);
     }
     let (connection, kit) = connect_in(cluster, state)?;
-    let mut journals = forks::newest_journals(&connection, kit.volume_id).await?;
+    let newest = forks::newest_journals(&connection, kit.volume_id).await?;
+    let mut journals = Vec::from_iter(newest.into_iter().map(|(_, journal)| journal));
     journals.retain(|journal| exported.contains(journal));
     if !journals.is_empty() {
         print_plan(
@@ -138,7 +187,12 @@ async fn end_finding(
     print_plan(&plan, apply)
 }
 
-async fn delete(state: &StateDir, cluster: &ClusterChoice, apply: bool) -> anyhow::Result<()> {
+async fn delete(
+    state: &StateDir,
+    cluster: &ClusterChoice,
+    arguments: &DiscardArguments,
+) -> anyhow::Result<()> {
+    let apply = arguments.apply;
     let root = state.root().display();
     let file = ClientFile::load(state)?
         .with_context(|| format!("{root} is not the state directory of a mount"))?;
@@ -150,7 +204,7 @@ async fn delete(state: &StateDir, cluster: &ClusterChoice, apply: bool) -> anyho
     // A queue can still be sent, so it is never deleted together with other changes.
     let left_queue = queue_bytes(state).filter(|_| unmounted.is_some());
     if let Some(bytes) = left_queue.filter(|_| !state.aside().exists()) {
-        return delete_queue(state, bytes, cluster, apply).await;
+        return delete_queue(state, bytes, cluster, arguments).await;
     }
     let is_superseded = unmounted.is_some()
         && left_queue.is_none()
@@ -169,11 +223,20 @@ async fn delete(state: &StateDir, cluster: &ClusterChoice, apply: bool) -> anyho
         report_in(cluster, state).await?;
         return print("nothing to discard\n");
     }
+    let notes = ExportNotes(state);
+    let is_exported = notes.covers_aside()?
+        && (!is_superseded || notes.covers(file.epoch(), &left_in_place(state, cluster).await?));
+    let warning = arguments.check_export_of(state, is_exported)?;
     if apply {
         if let Some(lock) = unmounted.as_ref().filter(|_| is_superseded) {
             stranded::keep_aside(state, file.epoch(), lock)?;
         }
+        // These changes stay for now, and the export may have left them out too.
+        let is_export_open = notes.has_begun() && (left_queue.is_some() || is_fenced(state).await);
         stranded::discard(state)?;
+        if is_export_open {
+            notes.note_begun()?;
+        }
         if unmounted.is_some() {
             // The kind is dropped, because exit code 13 would say that nothing was discarded.
             report_in(cluster, state)
@@ -190,15 +253,35 @@ async fn delete(state: &StateDir, cluster: &ClusterChoice, apply: bool) -> anyho
     );
     let stays = left_queue
         .map(|_| "\nthe queue of --write-behind stays, and the next shared mount sends it");
-    print_plan(&(plan + stays.unwrap_or_default()), apply)
+    print_plan(&(plan + stays.unwrap_or_default() + warning), apply)
+}
+
+/// Returns the datafiles of an unmounted state directory that the volume lacks, and that were not kept aside yet.
+async fn left_in_place(
+    state: &StateDir,
+    cluster: &ClusterChoice,
+) -> anyhow::Result<BTreeSet<DatafileId>> {
+    let (connection, kit) = connect_in(cluster, state)?;
+    let media: Arc<dyn Media> = Arc::new(DiskMedia);
+    let undone = undone_pushes(connection.client(), &media, state, kit.volume_id).await?;
+    Ok(&undone | &unpushed_in(&state.datafiles())?)
+}
+
+async fn is_fenced(state: &StateDir) -> bool {
+    let report = Client::new(state.control_socket())
+        .call(requests::Report)
+        .await;
+    report.is_ok_and(|report| report.fenced_by.is_some())
 }
 
 async fn delete_queue(
     state: &StateDir,
     bytes: u64,
     cluster: &ClusterChoice,
-    apply: bool,
+    arguments: &DiscardArguments,
 ) -> anyhow::Result<()> {
+    let apply = arguments.apply;
+    let warning = arguments.check_export_of(state, ExportNotes(state).covers_queue())?;
     if apply {
         let queue = queue_dir(state);
         std::fs::remove_dir_all(&queue).with_context(|| format!("deleting {}", queue.display()))?;
@@ -208,7 +291,7 @@ async fn delete_queue(
     }
     let plan = format!(
         "delete for good the queue of --write-behind in {} ({})\nwarning: the next mount with --shared would still \
-         send it, and `qsfs cache export` can copy its files",
+         send it, and `qsfs cache export` can copy its files{warning}",
         state.root().display(),
         units::bytes(bytes)
     );

@@ -26,6 +26,8 @@ pub(super) struct JournalChanges {
     names: BTreeSet<(Ino, Vec<u8>)>,
     /// The datafiles that the journals have written to.
     datafiles: BTreeSet<DatafileId>,
+    /// The names of the snapshots that the owner has taken.
+    snapshots: BTreeSet<Vec<u8>>,
 }
 
 impl JournalChanges {
@@ -78,6 +80,12 @@ impl JournalChanges {
                     self.names.insert((parent, name));
                 }
             }
+            Action::CreateSnapshot {
+                name,
+                scheduled: false,
+            } => {
+                self.snapshots.insert(name);
+            }
             // Removed files have no path.
             Action::Unlink { .. }
             | Action::Rmdir { .. }
@@ -104,6 +112,27 @@ impl JournalChanges {
             | Action::JoinQuota { .. }
             | Action::LeaveQuota { .. } => {}
         }
+    }
+
+    /// Names the owner's new snapshots that still exist, because an export leaves out the versions that only they have.
+    pub(super) fn describe_snapshots(
+        &self,
+        namespace: &Namespace,
+    ) -> Result<Vec<String>, NamespaceError> {
+        let mut snapshots = namespace.snapshots()?;
+        snapshots.retain(|snapshot| !snapshot.removed && self.snapshots.contains(&snapshot.name));
+        let names = snapshots
+            .iter()
+            .map(|snapshot| String::from_utf8_lossy(&snapshot.name));
+        Ok(names
+            .map(|name| {
+                format!(
+                    "the snapshot {} is not exported. If the volume lacks it, copy it from the former mount while \
+                     that runs, or get it from the disks with `qsfs extract`",
+                    name.escape_debug()
+                )
+            })
+            .collect())
     }
 
     /// Finds all changed files that still have a name, sorted by path. `lost` are committed datafiles whose records

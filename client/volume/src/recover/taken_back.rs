@@ -2,17 +2,91 @@
 
 use super::replay::{MetaDatafile, checkpoint_in};
 use super::{RecoverFrom, state_file};
+use crate::cluster::Cluster;
 use crate::error::MountError;
+use crate::state::ClientFile;
 use crate::store::handles::LocalReadError;
 use crate::store::ids::is_unique;
 use crate::store::layout::{DatafileName, Stage, StateDir};
 use crate::store::open::local_names;
 use crate::store::unrecorded::verify_whole;
 use qsfs_disk::media::Media;
-use qsfs_zstor::id::{DatafileId, Epoch, Stream};
+use qsfs_proto::api::{MetadError, Retention, Volume};
+use qsfs_zstor::id::{DatafileId, Epoch, Stream, VolumeId};
 use qsfs_zstor::record::EncodingRecord;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use tokio::task::block_in_place;
+
+/// Whether the volume was created again since the epoch `known`. A recovery from a mirror does that, with a rollback
+/// whose epoch is the time in seconds.
+pub(crate) fn is_recreated(volume: &Volume, known: Epoch, rollback: Epoch) -> bool {
+    let created = Epoch(volume.created_ms / 1_000);
+    Epoch(0) < known && known < created && created <= rollback
+}
+
+/// Whether a takeover has set a state aside. Only such a state holds datafiles without a date for their release.
+pub(crate) const fn has_set_aside_state(retention: &Retention) -> bool {
+    retention.held_datafiles > 0 && retention.all_freed_ms.is_none()
+}
+
+/// Returns the local datafiles that count as pushed, but have no record from an epoch up to `last_epoch`.
+fn without_record(
+    names: Vec<DatafileName>,
+    records: &[EncodingRecord],
+    last_epoch: Epoch,
+) -> impl Iterator<Item = DatafileName> {
+    let ours: BTreeMap<DatafileId, Stream> = records
+        .iter()
+        .filter(|record| record.epoch <= last_epoch)
+        .map(|record| (record.datafile, record.stream))
+        .collect();
+    names
+        .into_iter()
+        .filter(move |name| name.stage == Stage::Pushed && ours.get(&name.id) != Some(&name.stream))
+}
+
+/// Returns the datafiles that the writer of this state directory has pushed, and that the volume lacks because it has
+/// gone back since. Their local copies may be the last ones. The state directory is not changed, and may be in use.
+pub async fn undone_pushes(
+    cluster: &dyn Cluster,
+    media: &Arc<dyn Media>,
+    dir: &StateDir,
+    volume: VolumeId,
+) -> Result<BTreeSet<DatafileId>, MountError> {
+    let file = block_in_place(|| ClientFile::load(dir))?;
+    // The journals of a follower are those of another writer.
+    let Some(file) = file.filter(|_| !media.exists(&dir.followed())) else {
+        return Ok(BTreeSet::new());
+    };
+    let known = file.epoch();
+    let names = block_in_place(|| local_names(media, dir))?;
+    let is_restored = || cluster.began_anew() > file.began_anew();
+    let ask = async {
+        let found = match cluster.volume_by_id(volume).await {
+            // The volume is newer than the state from which the cluster has started again.
+            Err(MetadError::NoSuchVolume(_)) => return Ok(is_restored().then(Vec::new)),
+            found => found?,
+        };
+        let retention = cluster.retention(volume).await?;
+        let rollback = retention.rollback_epoch;
+        let has_gone_back = is_restored()
+            || is_recreated(&found, known, rollback)
+            || (known < rollback && has_set_aside_state(&retention));
+        if !has_gone_back {
+            return Ok(None);
+        }
+        let ids = Vec::from_iter(names.iter().map(|name| name.id));
+        cluster.records(volume, &ids).await.map(Some)
+    };
+    let records = ask.await.map_err(MountError::metad(
+        "compare the state directory with the volume",
+    ))?;
+    Ok(records.map_or_else(BTreeSet::new, |records| {
+        let undone = without_record(names, &records, known);
+        undone.map(|name| name.id).collect()
+    }))
+}
 
 /// Marks pushed datafiles without a record as sealed, durably, and returns their number. These datafiles are then
 /// pushed again, or set aside if another writer took over. `last_epoch` is the newest epoch under which the local state
@@ -23,21 +97,12 @@ pub fn take_back(
     records: &[EncodingRecord],
     last_epoch: Epoch,
 ) -> Result<usize, MountError> {
-    let ours: BTreeMap<DatafileId, Stream> = records
-        .iter()
-        .filter(|record| record.epoch <= last_epoch)
-        .map(|record| (record.datafile, record.stream))
-        .collect();
-    let names = local_names(media, dir)?;
-    let unknown = names
-        .iter()
-        .filter(|name| name.stage == Stage::Pushed && ours.get(&name.id) != Some(&name.stream));
     let mut count = 0;
-    for name in unknown {
-        let from = dir.datafile(*name);
+    for name in without_record(local_names(media, dir)?, records, last_epoch) {
+        let from = dir.datafile(name);
         let sealed = DatafileName {
             stage: Stage::Sealed,
-            ..*name
+            ..name
         };
         media
             .rename(&from, &dir.datafile(sealed))

@@ -12,6 +12,7 @@ use crate::fetch::Fetcher;
 use crate::lease::HeldLease;
 use crate::lease::holder_id::are_related;
 use crate::recover::history::LocalHistory;
+use crate::recover::taken_back::{has_set_aside_state, is_recreated};
 use crate::recover::{RecoverFrom, Recovered, local_datafiles, offline, recover_as, take_back};
 use crate::store::ids::IdGeneration;
 use crate::store::layout::{DatafileName, Stage, StateDir};
@@ -252,9 +253,7 @@ async fn take_back_set_aside(
 ) -> Result<(), MountError> {
     let retention = parts.cluster.retention(parts.volume.id).await;
     let retention = retention.map_err(MountError::metad("look for a state that was set aside"))?;
-    // Only such a state holds datafiles without a date for their release.
-    let is_set_aside = retention.held_datafiles > 0 && retention.all_freed_ms.is_none();
-    if is_set_aside && !block_in_place(|| has_followed(parts, standby))? {
+    if has_set_aside_state(&retention) && !block_in_place(|| has_followed(parts, standby))? {
         block_in_place(|| take_back(&parts.media, &parts.dir, records, parts.client_file.epoch()))?;
     }
     Ok(())
@@ -355,11 +354,8 @@ fn take_back_unknown(
     (began_anew, rollback): (u64, Epoch),
     standby: bool,
 ) -> Result<(), MountError> {
-    // A recovery from a mirror creates the volume again, with a rollback whose epoch is the time in seconds.
     let known = parts.client_file.epoch();
-    let created = Epoch(volume.created_ms / 1_000);
-    let is_recreated = Epoch(0) < known && known < created && created <= rollback;
-    if began_anew <= parts.client_file.began_anew() && !is_recreated {
+    if began_anew <= parts.client_file.began_anew() && !is_recreated(volume, known, rollback) {
         return Ok(());
     }
     let datafiles = block_in_place(|| {

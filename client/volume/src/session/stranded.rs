@@ -8,7 +8,8 @@
 use super::mount::Mount;
 use crate::error::MountError;
 use crate::push::transfer::TransferContext;
-use crate::stranded::{self, describe, is_exported};
+use crate::recover::taken_back::undone_pushes;
+use crate::stranded::{self, describe, is_exported_in_place};
 use qsfs_fs::namespace::WriterTerm;
 use qsfs_proto::api::{MetadError, StrandedData};
 use qsfs_proto::clock::now_ms;
@@ -104,7 +105,15 @@ impl StrandedReporter {
     /// Checks periodically for stranded changes and updates the report. Runs until the future is dropped.
     pub(super) async fn run(self: Arc<Self>) {
         let mut looked: Option<Instant> = None;
+        let mut compared_start = None;
         loop {
+            let start = Some(self.context.cluster.began_anew());
+            if self.mount.store.fenced().is_some() && compared_start != start {
+                match self.take_back_undone().await {
+                    Ok(()) => compared_start = start,
+                    Err(error) => tracing::debug!(%error, "cannot look for undone pushes yet"),
+                }
+            }
             if !self.is_idle_writer() || looked.is_none_or(|at| at.elapsed() >= IDLE_LOOK_EVERY) {
                 looked = Some(Instant::now());
                 self.update(USUAL_WINDOW).await;
@@ -114,6 +123,18 @@ impl StrandedReporter {
                 false => next_tick(LOOK_EVERY).await,
             }
         }
+    }
+
+    /// A fenced writer may run on for days. If the volume has gone back, what this writer has pushed is stranded too.
+    async fn take_back_undone(&self) -> Result<(), MountError> {
+        let store = &self.mount.store;
+        let cluster = self.context.cluster.as_ref();
+        let undone =
+            undone_pushes(cluster, store.media(), store.dir(), self.context.volume).await?;
+        if !undone.is_empty() {
+            block_in_place(|| store.mark_unpushed(&Vec::from_iter(undone)))?;
+        }
+        Ok(())
     }
 
     /// Whether this is an unshared writer that has pushed everything and reported nothing.
@@ -172,7 +193,7 @@ impl StrandedReporter {
         let epoch = self.context.epoch.get();
         let dir = store.dir();
         let term = self.remove_copies();
-        let aside = stranded::find_kept_aside(store.media(), store.dir())?;
+        let aside = stranded::find_kept_aside(dir)?;
         let is_undecided = match &aside {
             Some(aside) => {
                 term.is_none_or(|term| term.epoch <= aside.epoch)
@@ -197,7 +218,9 @@ impl StrandedReporter {
             return Ok(Reported::Known(aside));
         }
         Ok(if store.fenced().is_some() {
-            Reported::Known((!is_exported(dir, epoch)).then(|| describe(dir, epoch, true)))
+            Reported::Known(
+                (!is_exported_in_place(dir, epoch)?).then(|| describe(dir, epoch, true)),
+            )
         } else if self.mount.pusher().is_some() {
             // The first round of the tail carries the changes of earlier epochs, which were answered.
             let is_unanswered = term

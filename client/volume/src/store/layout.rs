@@ -19,7 +19,7 @@
 //! STATE/received/                    data that a follower has from the tail of the writer
 //! STATE/spool/                       objects that are being pushed, unlinked as soon as they are created
 //! STATE/aside/epoch-{epoch}/         what a fenced writer had not pushed ([`super::fenced_data`])
-//! STATE/exported/epoch-{epoch}       exists if `cache export` has copied all files of that epoch
+//! STATE/exported/epoch-{epoch}       the datafiles of that epoch whose changes `cache export` has copied
 //! STATE/stranded                     exists if metad may have a report about this directory ([`crate::stranded`])
 //! ```
 //!

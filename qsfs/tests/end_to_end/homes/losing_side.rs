@@ -3,13 +3,14 @@
 use super::absence::BEYOND_SWEEPS;
 use super::album::Album;
 use super::household::{BEYOND_TIMERS, HomeLayout, Household};
-use super::machine::{Machine, Site, join};
+use super::machine::{INIT, Machine, Site, follow_advice, join};
 use super::takeover::{two_homes, wait_until_healthy};
 use crate::filled_cluster::assert_has;
+use nix::sys::signal::Signal;
 use qsfs_admin::cluster_file::local_admin;
 use qsfs_jepsen_tests::lab::LabHost::{self, Ams, Par};
 use qsfs_jepsen_tests::wait::holds;
-use qsfs_jepsen_tests::{wait_for, wait_for_success};
+use qsfs_jepsen_tests::{process, wait_for, wait_for_success};
 use qsfs_proto::api::Mutation;
 use qsfs_proto::status::{FindingKind, Status};
 use qsfs_zstor::id::ClientId;
@@ -21,6 +22,7 @@ use std::path::{Path, PathBuf};
 const ALBUM: Album = Album {
     photo_bytes: 4 << 10,
 };
+const LAPTOP: &str = "join --kit ~/photos.kit --mount @-mount --mount-as writer";
 /// A checkpoint is due after 128 journals.
 const BEYOND_CHECKPOINT: u64 = 135;
 
@@ -349,6 +351,9 @@ fn the_export_follows_a_rollback_of_the_losing_side_and_names_its_snapshots() {
     assert_eq!(output.code, 3);
     let rescued = epochs_in(&par.dir().join("rescued")).remove(0);
     assert_eq!(fs::read(rescued.join("later")).unwrap(), b"later");
+    let discard = "cache discard --volume photos --apply";
+    assert_has(&par.run(discard).code_is(3).stderr, &["--accept-loss"]);
+    par.run(&format!("{discard} --accept-loss")).ok();
 }
 
 /// These small disks count as short of space, so the main home deletes although the second one is silent.
@@ -414,4 +419,110 @@ fn a_tail_that_only_the_reinstalled_loser_had_is_kept_and_can_be_extracted() {
         ALBUM.read(&ams.dir().join("extracted")).complete,
         [1].into()
     );
+}
+
+/// A laptop that writes for two homes. It has pushed the photos 1 and 2 only to the main home, which is then lost for
+/// good. The second home has taken over, and has written. The laptop is stopped meanwhile, or `is_killed`.
+fn laptop_after_a_fire(
+    site: &Site,
+    is_killed: bool,
+    prepare: impl FnOnce(&Machine),
+) -> [Machine; 2] {
+    let [mut ams, mut par, mut laptop] = ["ams", "par", "laptop"].map(|name| site.machine(name));
+    let token = ams.set_up_server(&format!("{INIT} --mount-as reader"));
+    par.set_up_server(&join(&token, "par"));
+    follow_advice(&ams, "2+2");
+    laptop.set_up(LAPTOP, "is set up");
+    wait_for("the writer", || holds(laptop.is_writable(), "read-only"));
+    ALBUM.add(&laptop.mount(), 0);
+    wait_for_success("a push", || laptop.run("sync @-mount"));
+    wait_for("the first photo at the second home", || {
+        holds(
+            ALBUM.read(&par.mount()).complete.contains(&0),
+            "it lacks it",
+        )
+    });
+    par.shut_down();
+    (1..=2).for_each(|number| ALBUM.add(&laptop.mount(), number));
+    wait_for_success("a push", || laptop.run("sync @-mount --allow-degraded"));
+    prepare(&laptop);
+    let mounts = process::all_naming(&laptop.mount());
+    let signal = |signal| {
+        mounts
+            .iter()
+            .for_each(|(pid, _)| process::signal(*pid, signal))
+    };
+    match is_killed {
+        true => laptop.power_off(),
+        false => signal(Signal::SIGSTOP),
+    }
+    ams.power_off();
+    par.power_on();
+    par.wait_until_mounted();
+    par.run("takeover --data @/data --apply").ok();
+    ALBUM.add(&par.mount(), 100);
+    wait_for_success("a push", || par.run("sync @-mount --allow-degraded"));
+    if !is_killed {
+        signal(Signal::SIGCONT);
+    }
+    [par, laptop]
+}
+
+fn exported_photos(machine: &Machine) -> BTreeSet<u64> {
+    let epochs = epochs_in(&machine.dir().join("rescued"));
+    let photos = epochs.iter().flat_map(|dir| ALBUM.read(dir).complete);
+    photos.collect()
+}
+
+fn wait_for_stranded_data(machine: &Machine, is_expected: bool) {
+    machine.qsfs.wait_status("the finding to change", |status| {
+        let mut findings = status.findings.iter();
+        findings.any(|finding| finding.is(FindingKind::DataStranded)) == is_expected
+    });
+}
+
+/// The running mount reported nothing, because it had pushed everything. The export left those files out, and the
+/// discard deleted their last copy.
+#[test]
+fn a_writer_that_outlives_the_disks_of_its_pushes_reports_and_exports_them() {
+    let Some(site) = Site::new() else { return };
+    let [par, mut laptop] = laptop_after_a_fire(&site, false, |_| ());
+    wait_for_stranded_data(&par, true);
+    let state = format!("--state-dir {}", laptop.state_dir().display());
+    laptop
+        .run(&format!("cache export {state} --to @/rescued"))
+        .ok();
+    assert_eq!(exported_photos(&laptop), [1, 2].into());
+    wait_for_stranded_data(&par, false);
+    laptop.shut_down();
+    let discarded = laptop.run(&format!("cache discard {state} --apply")).ok();
+    assert_has(&discarded.stdout, &["delete for good"]);
+}
+
+/// The export exited with 0 although it had none of the pushed photos, and the discard did not look at the export.
+#[test]
+fn a_discard_spares_what_the_export_has_left_out_unless_the_owner_insists() {
+    let Some(site) = Site::new() else { return };
+    let [_par, laptop] = laptop_after_a_fire(&site, true, |laptop| {
+        laptop.run("cache evict @-mount --all").ok();
+        ALBUM.add(&laptop.mount(), 3);
+        wait_for_success("a push", || laptop.run("sync @-mount --allow-degraded"));
+        ALBUM.add(&laptop.mount(), 4);
+        let unpushed = fs::File::open(laptop.mount().join("photo-4")).unwrap();
+        unpushed.sync_all().unwrap();
+    });
+    let state = format!("--state-dir {}", laptop.state_dir().display());
+    let export = format!("cache export {state} --to @/rescued");
+    assert_has(
+        &laptop.run(&export).code_is(3).stderr,
+        &["photo-1", "photo-2"],
+    );
+    assert_eq!(exported_photos(&laptop), [3, 4].into());
+
+    let discard = format!("cache discard {state} --apply");
+    assert_has(&laptop.run(&discard).code_is(3).stderr, &["--accept-loss"]);
+    let listing = format!("cache export {state}");
+    assert_has(&laptop.run(&listing).ok().stdout, &["photo-3", "photo-4"]);
+    laptop.run(&format!("{discard} --accept-loss")).ok();
+    assert!(!laptop.run(&listing).stdout.contains("photo-4"));
 }
