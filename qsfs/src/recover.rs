@@ -290,7 +290,12 @@ async fn make_plan(
     for volume in &volumes {
         let mut planned = planner.add(volume, &mut plan).await?;
         unread.update(backends, clients)?;
-        let may_be_hidden = plan.allow_for_unread(&unread.all(), volume.policy, &mut planned);
+        let may_be_hidden = plan.allow_for_hidden_pushes(
+            (backends, &unread.all()),
+            volume.policy,
+            state.offsite_within_ms(volume.id)? > 0,
+            &mut planned,
+        );
         if !state.has_found_tail(volume.id)? {
             let note = tail_note(volume, &planned, directories, kits);
             planned.notes.extend(note);

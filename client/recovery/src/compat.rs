@@ -1,5 +1,31 @@
-//! Deprecated names that an earlier release exported and that QSFS itself no longer uses. Each module here is
-//! re-exported by the module of the same name.
+//! Deprecated names that an earlier release exported and that QSFS itself no longer uses. Each module here
+//! belongs to the module of the same name.
+
+mod plan {
+    use crate::plan::unread::can_hide_stripe;
+    use crate::plan::{RecoveryPlan, VolumePlan};
+    use qsfs_proto::api::Backend;
+    use qsfs_zstor::policy::Policy;
+
+    impl RecoveryPlan {
+        /// Counts it as a loss if the `unread` backends may have a journal that meets the policy. Returns whether they
+        /// may.
+        #[doc(hidden)]
+        #[deprecated = "use `allow_for_hidden_pushes`, which also counts pushes below the policy"]
+        pub fn allow_for_unread(
+            &mut self,
+            unread: &[&Backend],
+            policy: Policy,
+            planned: &mut VolumePlan,
+        ) -> bool {
+            let may_hide = can_hide_stripe(unread, policy);
+            if may_hide {
+                self.note_unread(planned);
+            }
+            may_hide
+        }
+    }
+}
 
 pub(crate) mod unpushed {
     use crate::unpushed::{ChangedFile, ExportConnection, UnpushedEpoch};
@@ -36,5 +62,6 @@ mod tests {
         let _: fn(unpushed::Kept) -> UnpushedEpoch = |kept| kept;
         let _: fn(unpushed::Changed) -> ChangedFile = |changed| changed;
         let _ = unpushed::connect;
+        let _ = crate::plan::RecoveryPlan::allow_for_unread;
     }
 }

@@ -14,7 +14,7 @@ mod history;
 mod scan;
 #[cfg(test)]
 mod tests;
-mod unread;
+pub(crate) mod unread;
 mod work_dir;
 
 pub use history::{deleted_volume, newest_kit};

@@ -59,8 +59,9 @@ impl UnreadBackends {
             );
         }
         format!(
-            "{refusal}, and these backends were not read: {}; {HOW_TO_READ}. Only if their disks are gone for good, \
-             add --apply --accept-loss",
+            "{refusal}, and these backends were not read: {}; {HOW_TO_READ}. They may have newer files, as after \
+             a takeover at their home, and a cluster may still run there. Only if their disks are gone for good, add \
+             --apply --accept-loss",
             self.ids()
         )
     }

@@ -526,3 +526,29 @@ fn a_discard_spares_what_the_export_has_left_out_unless_the_owner_insists() {
     laptop.run(&format!("{discard} --accept-loss")).ok();
     assert!(!laptop.run(&listing).stdout.contains("photo-4"));
 }
+
+/// The plan had no line `MISSING`, and afterwards both homes wrote.
+#[test]
+fn a_recovery_does_not_pass_over_an_unread_home() {
+    let Some(site) = Site::new() else { return };
+    let [mut ams, mut par] = two_homes(&site);
+    ALBUM.add(&ams.mount(), 0);
+    wait_for_success("a push", || ams.run("sync @-mount"));
+    wait_until_healthy(&ams);
+    let recover = "recover --from-backends @/a @/b --kit ~/photos.kit --location ams --data @/new";
+    let label = || fs::read(ams.dir().join("a/qsfs/qsfs-label")).unwrap();
+    let before = label();
+    ams.run("volume set photos --push-interval 10m").ok();
+    wait_for("a new label", || holds(label() != before, "it is old"));
+    ams.power_off();
+    par.run("takeover --data @/data --apply").ok();
+    ALBUM.add(&par.mount(), 1);
+    wait_for_success("a push", || par.run("sync @-mount --allow-degraded"));
+    par.power_off();
+
+    let recover = format!("{recover} --name ams --listen {}:7400 --apply", ams.address);
+    let refused = ams.run(&recover).code_is(3);
+    assert_has(&refused.stdout, &["MISSING", "it was at par/"]);
+    assert_has(&refused.stderr, &["takeover", "gone for good"]);
+    ams.run(&format!("{recover} --accept-loss")).ok();
+}
