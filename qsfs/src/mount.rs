@@ -175,9 +175,9 @@ pub(crate) async fn run(
     {
         Some(SuccessorOutcome::Serves) => return Ok(()),
         Some(SuccessorOutcome::Failed(mount)) => {
-            // Programs wait for this mount, so no error may keep it from being taken back.
+            // Programs wait for this mount, so no error may keep it from being resumed.
             drop(follow_pinned(&mut request, cluster, WithoutCluster::UseLastName).await);
-            return replace::take_back(request, cluster, mount).await;
+            return replace::resume(request, cluster, mount).await;
         }
         None if request.arguments.replace => replace::prepare(&mut request.arguments)?,
         None => {}
@@ -275,30 +275,30 @@ fn mount_options(found: VolumeOptions, mount_point: &Path) -> MountOptions {
     }
 }
 
-/// Serves the mount. `taken_back` is the mount that this process had paused for a new process that has failed.
+/// Serves the mount. `paused` is the mount that this process had paused for a new process that has failed.
 async fn foreground(
     request: &MountRequest,
     cluster: &ClusterChoice,
-    taken_back: Option<Arc<InheritedMount>>,
+    paused: Option<Arc<InheritedMount>>,
 ) -> anyhow::Result<()> {
     let arguments = &request.arguments;
     qsfs_proto::process::describe(|own| own.writes_at_main_home = Some(request.home().is_some()));
     let options = options(request, cluster)?;
-    if request.home().is_some() && !arguments.replace && taken_back.is_none() {
+    if request.home().is_some() && !arguments.replace && paused.is_none() {
         restart::seal(&check_mount_point(&arguments.dir)?.path);
     }
     let allow_offline = request.options.allow_offline;
     let volume_options = options.volume_options();
     let check = async move { local_volume::check_volume(&volume_options).await };
     let mut running_check = None;
-    if allow_offline || taken_back.is_some() {
+    if allow_offline || paused.is_some() {
         // The check also refreshes the addresses of metad, but the mount must not wait for that.
         running_check = Some(tokio::spawn(check));
     } else {
         check.await?;
     }
     // This comes before the metrics, because the old process has their address until it stops.
-    let inherited = match taken_back {
+    let inherited = match paused {
         None if arguments.replace => Some(replace::take(request, &options).await?),
         other => other,
     };

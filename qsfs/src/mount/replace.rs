@@ -21,11 +21,11 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// How long an old process that takes its mount back waits for the cluster. Programs wait as well.
+/// How long an old process that resumes its mount waits for the cluster. Programs wait as well.
 const CLUSTER_WAIT_MAX: Duration = Duration::from_secs(600);
 /// How often it tries after other errors. The failed process may hold files of the state directory for a moment.
 const ATTEMPTS_MAX: u32 = 3;
-/// Pauses after the mount could not be taken back.
+/// Pauses after the mount could not be resumed.
 const RETRY_PAUSES: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(2));
 const PATH_BYTES_MAX: usize = 4096;
 
@@ -77,7 +77,7 @@ pub(super) async fn take(
 }
 
 /// Serves the mount again after the new process has failed.
-pub(super) async fn take_back(
+pub(super) async fn resume(
     mut request: MountRequest,
     cluster: &ClusterChoice,
     mount: Arc<InheritedMount>,
@@ -115,7 +115,7 @@ pub(super) async fn take_back(
         if attempts == ATTEMPTS_MAX || begun.elapsed() > CLUSTER_WAIT_MAX {
             return Err(error);
         }
-        tracing::warn!("cannot take the mount back yet: {error:#}");
+        tracing::warn!("cannot resume the mount yet: {error:#}");
         tokio::time::sleep(pauses.next_pause()).await;
     }
 }

@@ -19,7 +19,7 @@ use super::index::{Index, PAGE};
 use super::limit_shortage::LimitShortage;
 use super::needed_copies::{CopyNeed, KeptBytes, need_for};
 use super::room_shortage::{self, Portion, QueueBytes, RoomOnBackends};
-use super::{Decision, Limits, Plan, UPGRADE_CHECK_MS, safe_state, take_back};
+use super::{Decision, Limits, Plan, UPGRADE_CHECK_MS, former_copies, safe_state};
 use crate::placement::stored_shard_bytes;
 use crate::state::State;
 use crate::state::command::Command;
@@ -456,9 +456,9 @@ impl<K: Kv> DeletionRound<'_, K> {
             < backend.verdict_since_ms;
         if was_away
             && let Some(job) =
-                take_back::for_balance(self.state, (self.index, self.facts), backend, &place)?
+                former_copies::for_balance(self.state, (self.index, self.facts), backend, &place)?
         {
-            return self.take_back(backend, job);
+            return self.reuse_copy(backend, job);
         }
         if self.may_wait && may_rest(backend, self.facts) {
             due_ms = due_ms.saturating_add(millis(PUT_OFF_MAX));
@@ -537,7 +537,7 @@ impl<K: Kv> DeletionRound<'_, K> {
     }
 
     /// Orders the job for a former copy, if repairs leave room for it.
-    fn take_back(&mut self, backend: &Backend, job: RebuildJob) -> Result<QueueStep, KvError> {
+    fn reuse_copy(&mut self, backend: &Backend, job: RebuildJob) -> Result<QueueStep, KvError> {
         if self.state.repair_controls()?.heal_paused_ms.is_some() {
             return Ok(QueueStep::Kept(
                 CopyNeed::Always,

@@ -18,7 +18,7 @@ use qsfs_zstor::record::ShardState;
 pub(super) enum CopyNeed {
     #[default]
     None,
-    /// No loss needs it, so a nearly full disk deletes it. Its record is being repaired, which may take it back. Or it
+    /// No loss needs it, so a nearly full disk deletes it. Its record is being repaired, which may reuse it. Or it
     /// has the names of a state that is not safe, and the names of the present survive the same losses.
     Dispensable,
     /// Its contents were released, and may belong to a state that survives more than the present.
@@ -28,7 +28,7 @@ pub(super) enum CopyNeed {
     /// It has the names of the safe state, or it belongs to the present or to the losing side of a takeover.
     LastResort,
     /// It has names that a loss would spare, and the names of the present would not survive that loss. All files depend
-    /// on these few bytes. Or a repair is about to take it back, so that deleting it would only make room for the same
+    /// on these few bytes. Or a repair is about to reuse it, so that deleting it would only make room for the same
     /// bytes. The only version that a set-aside state has of a datafile is kept as firmly, and so is what stranded data
     /// builds on.
     Always,

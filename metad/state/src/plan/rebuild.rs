@@ -8,7 +8,7 @@
 //! that its location can take. Their jobs come first, because they need no further traffic between locations.
 //!
 //! A rebuild that cannot restore the policy leaves room for new data; see `stopgaps`. A shard that a returning disk
-//! still has is not sent again; see `take_back`.
+//! still has is not sent again; see `former_copies`.
 //!
 //! A disk with errors gets a shard only if no other disk would protect the record as well.
 //!
@@ -21,7 +21,7 @@ use super::facts::{Facts, FailedJob, RecordName};
 use super::index::Index;
 use super::stopgaps::{self, StopgapRoom};
 use super::waiting::{BlockReason, WaitingFor};
-use super::{Decision, Limits, Plan, take_back, verdict};
+use super::{Decision, Limits, Plan, former_copies, verdict};
 use crate::placement;
 use crate::state::State;
 use crate::state::kv::{Kv, KvError};
@@ -432,7 +432,7 @@ fn choose_among(
         }
         chosen = choose(&candidates).0.map_err(|_| stopgaps::no_room());
     }
-    let mut returned = take_back::for_repair(
+    let mut returned = former_copies::for_repair(
         (policy, record),
         former,
         &stays,
@@ -441,13 +441,13 @@ fn choose_among(
     // A move that gains nothing would be undone by the next move, without end.
     returned.retain(|(to, shard)| {
         health[*shard as usize] != ShardHealth::Live
-            || take_back::spreads_shards(index, record, (*shard, *to))
+            || former_copies::spreads_shards(index, record, (*shard, *to))
             || safe_moves.after(*shard, *to) > Some(safe_moves.before)
     });
     if let Ok(job) = chosen {
         // The move of an intact shard does not replace the rebuild of a lost one, and the next move would undo it.
         let is_readable = |shard: u32| health[shard as usize].readable();
-        let alike = take_back::instead_of(index, record, former, job).into_iter();
+        let alike = former_copies::instead_of(index, record, former, job).into_iter();
         returned.extend(alike.filter(|(_, shard)| is_readable(job.0) || !is_readable(*shard)));
     }
     // A stopgap that was just given back must not return.

@@ -1,4 +1,4 @@
-//! Takes back the *former copies* of shards that were rebuilt while their disk was away.
+//! Reuses the *former copies* of shards that were rebuilt while their disk was away.
 //!
 //! That is an ordinary rebuild on the former backend. Its agent reads its own pieces first, verifies them against the
 //! record, and fetches only what is missing or damaged.
@@ -95,7 +95,7 @@ pub(super) fn instead_of(
     alike.copied().collect()
 }
 
-/// Returns the job that takes a former copy back although its record is well. If the copy were deleted, rebalancing
+/// Returns the job that reuses a former copy although its record is well. If the copy were deleted, rebalancing
 /// would fill the returned disk again over the network.
 pub(super) fn for_balance<K: Kv>(
     state: &State<K>,
