@@ -13,6 +13,7 @@
 pub(crate) mod accept_loss;
 mod access_rules;
 mod comparison;
+mod continuation;
 mod damage;
 mod deferred_checkpoint;
 mod disk_watch;

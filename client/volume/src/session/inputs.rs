@@ -1,6 +1,7 @@
 //! The first steps of a session: reads the volume and the records that recovery needs, and recovers the state
 //! directory.
 
+use super::continuation::{LocalWork, StartFacts, StartsAs};
 use super::role::main_home::MainHome;
 use super::rollback::rollback_epoch;
 use super::view::VolumeView;
@@ -21,7 +22,7 @@ use crate::store::saved_records::SavedRecords;
 use crate::tail::link::TailLink;
 use qsfs_disk::media::Media;
 use qsfs_fs::namespace::Namespace;
-use qsfs_proto::api::{Head, MetadError, Volume, VolumeTail};
+use qsfs_proto::api::{MetadError, Volume, VolumeTail};
 use qsfs_tail::reader::TailReader;
 use qsfs_zstor::id::{ClientId, DatafileId, Epoch, LocationName, Stream};
 use qsfs_zstor::record::EncodingRecord;
@@ -99,18 +100,30 @@ impl MountInputs {
         let head = records
             .iter()
             .find(|record| record.datafile == volume.head.datafile);
-        let local = LocalHistory::read(&parts.media, &parts.dir)?;
-        // After a takeover by another home, a reader must not show a history that the cluster has given up.
-        let holder = volume.lease.as_ref().map(|held| held.client);
         let known = parts.client_file.epoch();
-        let has_successor = (known.0 < began_anew || (is_unshared_home && known < volume.epoch))
-            && holder.is_some_and(|holder| !are_related(holder, parts.client));
-        // The mount of a home may lack the lease although nobody else has it, and can then push its changes later.
-        let superseded = local.has_unpushed()
-            && ((((standby && !is_unshared_home) || has_successor) && lease.is_none())
-                || has_other_writer(parts.client, parts.client_file.epoch(), &view, &records)
-                || block_in_place(|| has_forked(&local, volume.head, &records, began_anew)));
-        let mut recovered = recover_as(from.clone(), superseded || is_abandoned).await?;
+        let holder = volume.lease.as_ref().map(|held| held.client);
+        let facts = StartFacts {
+            starts_as: match lease {
+                Some(_) => StartsAs::Writer,
+                None if is_unshared_home => StartsAs::Home,
+                None if standby => StartsAs::Standby,
+                None => StartsAs::Follower,
+            },
+            work: block_in_place(|| {
+                let local = LocalHistory::read(&parts.media, &parts.dir);
+                local.map(|local| {
+                    local_work(&local, (parts.client, known), &view, &records, began_anew)
+                })
+            })?,
+            known,
+            present: volume.epoch,
+            rollback: rollback_epoch,
+            restart: Epoch(began_anew),
+            has_other_holder: holder.is_some_and(|holder| !are_related(holder, parts.client)),
+        };
+        let reason = facts.aside_reason();
+        tracing::debug!(?facts, ?reason, "decided whether local work is kept aside");
+        let mut recovered = recover_as(from.clone(), reason.is_some()).await?;
         if recovered.opened.store.unpushed_bytes() > 0 {
             let tail = TailReader::new(Arc::new(tail_link(parts, &backends)));
             if tail.last_sequence(&view.tail.log).await > recovered.report.sequence {
@@ -282,33 +295,32 @@ pub(super) async fn records_for_recovery(
         .map_err(MountError::metad("list the volume's records"))
 }
 
-/// Whether another writer has left records or a tail since this client's state directory was last used, at the epoch
-/// `known`.
-pub(super) fn has_other_writer(
-    client: ClientId,
-    known: Epoch,
+/// Compares the unpushed datafiles with the volume. The client has last used them at the epoch `known`. Blocking.
+pub(super) fn local_work(
+    local: &LocalHistory<'_>,
+    (client, known): (ClientId, Epoch),
     view: &VolumeView,
     records: &[EncodingRecord],
-) -> bool {
+    began_anew: u64,
+) -> LocalWork {
     let log = &view.tail.log;
     let has_other_tail =
         !log.segments.is_empty() && (log.writer != Some(client) || log.epoch > known);
-    has_other_tail || records.iter().any(|record| record.epoch > known)
-}
-
-/// Whether the unpushed datafiles are of another history than the volume. Blocking.
-pub(super) fn has_forked(
-    local: &LocalHistory<'_>,
-    head: Head,
-    records: &[EncodingRecord],
-    began_anew: u64,
-) -> bool {
     let head = records
         .iter()
-        .find(|record| record.datafile == head.datafile);
-    local.has_followed()
+        .find(|record| record.datafile == view.volume.head.datafile);
+    if !local.has_unpushed() {
+        LocalWork::None
+    } else if has_other_tail || records.iter().any(|record| record.epoch > known) {
+        LocalWork::Overtaken
+    } else if local.has_followed()
         || local.conflicts_with(records)
         || head.is_some_and(|head| !local.continues(head, began_anew))
+    {
+        LocalWork::Forked
+    } else {
+        LocalWork::Continues
+    }
 }
 
 fn show_snapshot(namespace: &Namespace, volume: &Volume, name: &str) -> Result<(), MountError> {

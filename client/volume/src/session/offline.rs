@@ -11,7 +11,8 @@
 //! it is, and leaves the decision to the next mount.
 
 use super::Session;
-use super::inputs::{has_forked, has_other_writer, records_for_recovery};
+use super::continuation::LocalWork;
+use super::inputs::{local_work, records_for_recovery};
 use super::role::RoleEvent;
 use super::role::main_home::{HomeMountKind, MainHome};
 use super::view::VolumeView;
@@ -227,8 +228,14 @@ impl Session {
         let store = self.local();
         let local = LocalHistory::read(store.media(), store.dir())?;
         let epoch = self.client_file.lock().epoch();
-        Ok(has_other_writer(self.terms.client, epoch, view, records)
-            || has_forked(&local, view.volume.head, records, began_anew))
+        let work = local_work(
+            &local,
+            (self.terms.client, epoch),
+            view,
+            records,
+            began_anew,
+        );
+        Ok(matches!(work, LocalWork::Overtaken | LocalWork::Forked))
     }
 
     /// Whether the unpushed journals come right after the head of the volume, have all their data, and include the
