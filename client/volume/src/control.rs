@@ -146,7 +146,7 @@ pub enum Request {
     #[doc(hidden)]
     AcceptLoss {
         /// What may be given up.
-        consent: crate::session::accept_loss::LossConsent,
+        consent: crate::session::damage::accept_loss::LossConsent,
     },
 }
 
@@ -527,7 +527,7 @@ pub enum Answer {
     Watched(watch::WatchedPaths),
     /// Answer to [`Request::AcceptLoss`].
     #[doc(hidden)]
-    LossAccepted(crate::session::accept_loss::AcceptedLoss),
+    LossAccepted(crate::session::damage::accept_loss::AcceptedLoss),
 }
 
 /// One line of an answer.

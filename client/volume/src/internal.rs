@@ -14,9 +14,11 @@ pub use crate::push::import::VolumeImport;
 pub use crate::push::lost_shards::{LostShards, StoreAgainError};
 pub use crate::push::reproduce::ReproducedStripe;
 pub use crate::recover::taken_back::undone_pushes;
-pub use crate::session::accept_loss::{AcceptLossError, AcceptedLoss, LossConsent, gone_backends};
+pub use crate::session::damage::accept_loss::{
+    AcceptLossError, AcceptedLoss, LossConsent, gone_backends,
+};
+pub use crate::session::requests::sync::ALLOW_DEGRADED_ADVICE;
 pub use crate::session::role::main_home::{HomeMountKind, HomeRule};
-pub use crate::session::sync::ALLOW_DEGRADED_ADVICE;
 pub use crate::store::ids::is_unique;
 pub use crate::stranded::exports::{ExportNotes, unpushed_in};
 pub use crate::stranded::queued::{queue_bytes, queue_dir, stranded_trees, unexported_trees};

@@ -9,48 +9,32 @@
 //! call the session. The store sends its events to the `event_loop`, which decides about sealing, pushing, eviction and
 //! checkpoints. A separate task renews the lease (`renewal`). The `role` says whether the session follows or writes. A
 //! session can also begin without the cluster (`offline`). It never continues across a `rollback` of its volume.
+//!
+//! | folder | subject |
+//! | --- | --- |
+//! | `start` | how a session begins |
+//! | `role` | who writes, and how that changes |
+//! | `history` | restores, rollbacks and stranded data |
+//! | `damage` | datafiles that the cluster has lost |
+//! | `requests` | what commands and other machines ask for |
+//! | `snapshots` | snapshots and their schedule |
 
-pub(crate) mod accept_loss;
-mod access_rules;
-mod comparison;
-mod continuation;
-mod damage;
+pub(crate) mod damage;
 mod deferred_checkpoint;
-mod disk_watch;
 mod event_loop;
-mod failover;
 mod follower;
-mod handover;
-mod healing;
-mod info;
-mod inputs;
-mod inventory;
-mod keys;
-mod lost;
+mod history;
 mod maintenance;
 mod mount;
-mod offline;
-mod plan;
-mod prospects;
-mod quotas;
-mod reencoded;
-mod renewal;
+pub(crate) mod requests;
 mod retention_watch;
 pub(crate) mod role;
-mod rollback;
-mod sharing;
-mod snapshot_requests;
-mod snapshot_schedule;
 mod snapshots;
-mod space_report;
+mod start;
 mod stored_names;
-mod stranded;
-mod suspension;
-pub(crate) mod sync;
 mod task;
 #[cfg(test)]
 mod tests;
-mod verification;
 mod view;
 
 use crate::backends::{Backends, Connector};
@@ -72,12 +56,11 @@ use crate::store::{LocalStore, StoreEvents, StoreSettings};
 use crate::tail::TailOptions;
 use crate::volume_store::VolumeStore;
 use event_loop::EventLoop;
-use failover::Succession;
 use follower::Following;
+use history::rollback::RollbackWatch;
+use history::stranded::StrandedReporter;
 use mount::Mount;
 use parking_lot::Mutex;
-use plan::SessionTerms;
-pub(crate) use plan::{SessionPlan, Start};
 use qsfs_disk::media::Media;
 use qsfs_fs::filesystem::{Caller, FileSystem};
 use qsfs_link::scheduler;
@@ -85,15 +68,16 @@ use qsfs_proto::api::{Volume, VolumeSettings};
 use qsfs_shared::SharedMount;
 use qsfs_zstor::id::{ClientId, Epoch};
 use qsfs_zstor::key::VolumeKey;
-use rollback::RollbackWatch;
+pub use requests::sync::SyncError;
+use role::failover::Succession;
 pub use snapshots::snapshot_error;
+use start::plan::SessionTerms;
+pub(crate) use start::plan::{SessionPlan, Start};
+pub use start::suspension::{SuspendError, SuspendedSession};
 use std::path::PathBuf;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
-use stranded::StrandedReporter;
-pub use suspension::{SuspendError, SuspendedSession};
-pub use sync::SyncError;
 use task::SessionTask;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -459,7 +443,7 @@ impl Session {
         let (media, dir) = (self.local().media(), self.local().dir());
         let volume = cluster.volume_by_id(self.volume.id).await;
         let volume = volume.map_err(MountError::metad("look up the volume"))?;
-        let records = inputs::records_for_recovery(cluster, media, dir, &volume).await?;
+        let records = start::inputs::records_for_recovery(cluster, media, dir, &volume).await?;
         tokio::task::block_in_place(|| take_back(media, dir, &records, self.epoch())).map(drop)
     }
 

@@ -234,7 +234,7 @@ request! {
     #[doc(hidden)]
     AcceptLoss {
         /// What may be given up.
-        consent: crate::session::accept_loss::LossConsent,
-    } -> crate::session::accept_loss::AcceptedLoss;
+        consent: crate::session::damage::accept_loss::LossConsent,
+    } -> crate::session::damage::accept_loss::AcceptedLoss;
     Answer::LossAccepted(accepted) => accepted
 }

@@ -1,5 +1,9 @@
 //! Lists the datafiles that the cluster has lost, and gives the intact files in them their redundancy back.
 
+pub(crate) mod accept_loss;
+pub(super) mod healing;
+pub(super) mod lost;
+
 use super::mount::Mount;
 use crate::compaction::CompactionError;
 use crate::compaction::rescue::{HitExtents, RescueTotals};

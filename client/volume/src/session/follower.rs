@@ -6,8 +6,8 @@
 //! applied. After a rollback, the follower keeps its state for good.
 
 use super::deferred_checkpoint::{DEFERRED_BYTES_MIN, DeferredCheckpoint, drop_replaced};
+use super::history::rollback::RollbackWatch;
 use super::role::dead_end::ShownHistory;
-use super::rollback::RollbackWatch;
 use super::view::VolumeView;
 use crate::cluster::{records_after, records_from};
 use crate::error::MountError;

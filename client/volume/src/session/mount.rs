@@ -4,9 +4,9 @@
 //! All calls go one way, from here to the parts; no part knows this module. The session, its event loop and the lease
 //! renewal share one `Mount`.
 
+use super::damage::lost::LostContents;
 use super::deferred_checkpoint::DeferredCheckpoint;
-use super::disk_watch::DiskHealth;
-use super::lost::LostContents;
+use super::role::disk_watch::DiskHealth;
 use super::role::owner::RoleOwner;
 use super::snapshots::SnapshotKeeper;
 use crate::cache::Cache;

@@ -24,8 +24,14 @@
 //! ```
 
 pub(super) mod dead_end;
+pub(super) mod disk_watch;
+pub(super) mod failover;
+pub(super) mod handover;
 pub(crate) mod main_home;
 pub(super) mod owner;
+pub(super) mod prospects;
+pub(super) mod renewal;
+pub(super) mod sharing;
 #[cfg(test)]
 mod tests;
 

@@ -1,6 +1,7 @@
 //! Snapshots of a mounted volume, on request. `keeper` follows the schedule.
 
 mod keeper;
+pub(super) mod snapshot_schedule;
 
 pub(super) use keeper::SnapshotKeeper;
 

@@ -1,9 +1,9 @@
 //! Polls metad for the state of the volume: its settings, its head, its lease and where its tail is.
 
 use super::mount::Mount;
-use super::offline::waiting_text;
 use super::role::Role;
 use super::role::main_home::{HomeRule, MainHome};
+use super::start::offline::waiting_text;
 use super::{Session, fitted_settings};
 use crate::cluster::Cluster;
 use crate::error::MountError;

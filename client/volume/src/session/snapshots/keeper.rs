@@ -6,7 +6,7 @@
 use super::create_named_by_time;
 use crate::cluster::Cluster;
 use crate::session::mount::Mount;
-use crate::session::snapshot_schedule::{date, expired, is_due};
+use crate::session::snapshots::snapshot_schedule::{date, expired, is_due};
 use parking_lot::Mutex;
 use qsfs_fs::filesystem::FsError;
 use qsfs_fs::namespace::SnapshotInfo;

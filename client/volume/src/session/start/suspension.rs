@@ -5,11 +5,11 @@
 //! suspended session has shown; a follower may also show a later state. A shared mount that runs on the session is
 //! suspended with it.
 
-use super::Session;
-use super::role::Role;
 use crate::control::LimitsChange;
 use crate::error::MountError;
 use crate::lease;
+use crate::session::Session;
+use crate::session::role::Role;
 use crate::store::layout::StateDir;
 use qsfs_fs::filesystem::InodesInUse;
 use qsfs_fs::store_api::StoreError;
@@ -30,7 +30,7 @@ const SETTLE_MAX: Duration = Duration::from_secs(60);
 /// What the next session must know. Other versions of the program read the serialized form.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct SuspendedSession {
-    pub(super) is_writer: bool,
+    pub(in crate::session) is_writer: bool,
     epoch: u64,
     /// The epoch of the last rollback or restore of metad, after which inode numbers may mean other files.
     last_break: u64,
@@ -110,7 +110,7 @@ fn cannot_continue(dir: &StateDir, why: &str) -> MountError {
 impl SuspendedSession {
     /// Fails if another client may have written since. A failed attempt to continue raises the epoch too, but keeps
     /// the lease.
-    pub(super) fn check_lease(
+    pub(in crate::session) fn check_lease(
         &self,
         volume: &Volume,
         holder: ClientId,
@@ -238,7 +238,7 @@ impl Session {
     }
 
     /// Takes the open files of the suspended session, unless recovery has led to another state.
-    pub(super) fn adopt(
+    pub(in crate::session) fn adopt(
         &self,
         suspended: &SuspendedSession,
         is_writer: bool,
@@ -257,7 +257,7 @@ impl Session {
     }
 
     /// Waits until a follower has read the tail again, so that programs never see the volume go back.
-    pub(super) async fn catch_up_with(
+    pub(in crate::session) async fn catch_up_with(
         &self,
         suspended: &SuspendedSession,
     ) -> Result<(), MountError> {

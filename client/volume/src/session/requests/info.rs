@@ -1,8 +1,8 @@
 //! `qsfs info`: where the contents of a file are stored.
 
-use super::Session;
 use crate::control::{DatafileInfo, ExtentInfo, FileInfo, LocalPart, ShardInfo};
 use crate::pins::resolve;
+use crate::session::Session;
 use crate::store::layout::Stage;
 use qsfs_fs::filesystem::FsError;
 use qsfs_fs::namespace::{Attributes, NamespaceError};

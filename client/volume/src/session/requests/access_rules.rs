@@ -1,7 +1,7 @@
 //! Keeps the access rules of S3 gateways in metad.
 
-use super::Session;
 use crate::lease::ACQUIRE_DEADLINE;
+use crate::session::Session;
 use async_trait::async_trait;
 use qsfs_proto::api::{MetadError, Mutation, Secret};
 use qsfs_shared::internal::AccessRules;

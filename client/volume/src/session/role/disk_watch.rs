@@ -7,11 +7,11 @@
 //!
 //! The disk is tested with a write only while programs change the volume, so that an idle disk can spin down.
 
-use super::Session;
-use super::mount::Mount;
-use super::role::Role;
-use super::view::VolumeView;
 use crate::push::transfer::TransferContext;
+use crate::session::Session;
+use crate::session::mount::Mount;
+use crate::session::role::Role;
+use crate::session::view::VolumeView;
 use parking_lot::Mutex;
 use qsfs_disk::media::{MediaFile, OpenMode, PAGE_BYTES, is_disk_full};
 use qsfs_disk::repair_notes;
@@ -45,7 +45,7 @@ enum DiskTrouble {
 
 /// The trouble of the disk, if any, and since when the disk has not been well.
 #[derive(Default)]
-pub(super) struct DiskHealth(watch::Sender<Option<(DiskTrouble, Instant)>>);
+pub(in crate::session) struct DiskHealth(watch::Sender<Option<(DiskTrouble, Instant)>>);
 
 impl DiskHealth {
     fn note(&self, trouble: Option<DiskTrouble>, found_at: Instant) {
@@ -62,7 +62,7 @@ impl DiskHealth {
     }
 
     /// Why this mount should not become the writer.
-    pub(super) fn problem_of_standby(&self) -> Option<String> {
+    pub(in crate::session) fn problem_of_standby(&self) -> Option<String> {
         self.0
             .borrow()
             .as_ref()
@@ -70,7 +70,7 @@ impl DiskHealth {
     }
 
     /// What a writer reports. A full disk has a report of its own.
-    pub(super) fn problem_of_writer(&self) -> Option<String> {
+    pub(in crate::session) fn problem_of_writer(&self) -> Option<String> {
         let sickness = self
             .sickness()
             .filter(|trouble| *trouble != DiskTrouble::Full);
@@ -150,7 +150,7 @@ async fn watch_namespace(mount: &Mount, needs_new_mount: CancellationToken) {
     while !namespace.is_damaged() {
         // A writer repairs its rows while it runs.
         if namespace.has_memory_error() && mount.pusher().is_none() {
-            qsfs_disk::memory_errors::note(&super::mount::CHANGED_ROWS);
+            qsfs_disk::memory_errors::note(&crate::session::mount::CHANGED_ROWS);
             namespace.mark_damaged();
             return needs_new_mount.cancel();
         }
@@ -220,7 +220,7 @@ impl GivingWay {
 }
 
 impl Session {
-    pub(super) fn watch_disk(&self) {
+    pub(in crate::session) fn watch_disk(&self) {
         let giving_way = GivingWay {
             mount: Arc::clone(&self.mount),
             context: self.context.clone(),

@@ -1,12 +1,12 @@
-//! Watches whether a standby can continue in place. [`super::role::dead_end`] has the decision.
+//! Watches whether a standby can continue in place. [`crate::session::role::dead_end`] has the decision.
 
-use super::Session;
-use super::role::Role;
-use super::role::dead_end::{DeadEnd, Prospects, ShownHistory};
-use super::rollback::rollback_epoch;
-use super::view::{VolumeView, read_main_home};
 use crate::error::MountError;
 use crate::fetch::reach::Reach;
+use crate::session::Session;
+use crate::session::history::rollback::rollback_epoch;
+use crate::session::role::Role;
+use crate::session::role::dead_end::{DeadEnd, Prospects, ShownHistory};
+use crate::session::view::{VolumeView, read_main_home};
 use qsfs_zstor::id::Epoch;
 use std::time::{Duration, Instant};
 

@@ -5,7 +5,7 @@ use qsfs_zstor::id::Epoch;
 
 /// What the session is when it starts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum StartsAs {
+pub(in crate::session) enum StartsAs {
     /// It has the lease.
     Writer,
     /// The unshared mount of a home, without the lease. It can push its changes later if nobody else writes.
@@ -17,7 +17,7 @@ pub(super) enum StartsAs {
 
 /// What the state directory has beyond the datafiles that the volume has committed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum LocalWork {
+pub(in crate::session) enum LocalWork {
     None,
     /// Unpushed datafiles that continue the head of the volume.
     Continues,
@@ -29,7 +29,7 @@ pub(super) enum LocalWork {
 
 /// Why the volume goes on without the work in the state directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum AsideReason {
+pub(in crate::session) enum AsideReason {
     RolledBack,
     OtherWriter,
     OtherHistory,
@@ -41,24 +41,24 @@ pub(super) enum AsideReason {
 
 /// What a session knows after it has read the volume and its state directory.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct StartFacts {
-    pub(super) starts_as: StartsAs,
-    pub(super) work: LocalWork,
+pub(in crate::session) struct StartFacts {
+    pub(in crate::session) starts_as: StartsAs,
+    pub(in crate::session) work: LocalWork,
     /// The epoch at which the state directory was last used.
-    pub(super) known: Epoch,
+    pub(in crate::session) known: Epoch,
     /// The present epoch of the volume.
-    pub(super) present: Epoch,
+    pub(in crate::session) present: Epoch,
     /// The epoch that the last rollback began, or 0.
-    pub(super) rollback: Epoch,
+    pub(in crate::session) rollback: Epoch,
     /// The epoch at which the cluster last started again, or 0.
-    pub(super) restart: Epoch,
+    pub(in crate::session) restart: Epoch,
     /// Whether a client of another state directory has the lease.
-    pub(super) has_other_holder: bool,
+    pub(in crate::session) has_other_holder: bool,
 }
 
 impl StartFacts {
     /// Returns `None` if the session continues with all that the state directory has.
-    pub(super) fn aside_reason(self) -> Option<AsideReason> {
+    pub(in crate::session) fn aside_reason(self) -> Option<AsideReason> {
         let has_successor = |since: Epoch| self.has_other_holder && self.known < since;
         match (self.work, self.starts_as) {
             // Even without unpushed work, the local names are those of the abandoned state.

@@ -4,10 +4,10 @@
 //! Renewal begins before recovery, which may take longer than a lease lasts. Until [`LeaseRenewal::attach`] is called,
 //! there is no mount to report on or to stop.
 
-use super::comparison::Comparison;
-use super::mount::Mount;
 use crate::cluster::Cluster;
 use crate::lease::{self, HeldLease, Refused};
+use crate::session::history::comparison::Comparison;
+use crate::session::mount::Mount;
 use parking_lot::Mutex;
 use qsfs_proto::api::ClientReport;
 use qsfs_zstor::id::Epoch;
@@ -16,15 +16,15 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 /// A lease that is renewed until this value is dropped. Dropping also releases the lease, unless `confirm` was called.
-pub(super) struct KeptLease {
-    pub(super) lease: HeldLease,
-    pub(super) renewal: Arc<LeaseRenewal>,
+pub(in crate::session) struct KeptLease {
+    pub(in crate::session) lease: HeldLease,
+    pub(in crate::session) renewal: Arc<LeaseRenewal>,
     cancelled: CancellationToken,
     confirmed: bool,
 }
 
 impl KeptLease {
-    pub(super) fn start(cluster: &Arc<dyn Cluster>, lease: HeldLease) -> Self {
+    pub(in crate::session) fn start(cluster: &Arc<dyn Cluster>, lease: HeldLease) -> Self {
         // A copy may lack commits and parts of the tail, so a writer must not act on its answers.
         cluster.forbid_copies(true);
         let renewal = Arc::new(LeaseRenewal::new(Arc::clone(cluster)));
@@ -52,11 +52,11 @@ impl KeptLease {
 
     /// Notes that the session has become the writer. The session then releases the lease itself, and dropping this
     /// value does not.
-    pub(super) const fn confirm(&mut self) {
+    pub(in crate::session) const fn confirm(&mut self) {
         self.confirmed = true;
     }
 
-    pub(super) fn stop_renewing(&self) {
+    pub(in crate::session) fn stop_renewing(&self) {
         self.cancelled.cancel();
     }
 }
@@ -82,7 +82,7 @@ struct Attached {
 }
 
 /// Gives the renewal of a lease its reports, and stops the session when metad refuses its epoch.
-pub(super) struct LeaseRenewal {
+pub(in crate::session) struct LeaseRenewal {
     cluster: Arc<dyn Cluster>,
     attached: OnceLock<Attached>,
     /// The epoch of the writer that took over. It is set before anything is stopped, so that a mount that is attached
@@ -93,7 +93,7 @@ pub(super) struct LeaseRenewal {
 }
 
 impl LeaseRenewal {
-    pub(super) fn new(cluster: Arc<dyn Cluster>) -> Self {
+    pub(in crate::session) fn new(cluster: Arc<dyn Cluster>) -> Self {
         Self {
             cluster,
             attached: OnceLock::new(),
@@ -103,7 +103,7 @@ impl LeaseRenewal {
     }
 
     /// Connects the recovered mount to the renewal. Call this only once.
-    pub(super) fn attach(&self, mount: Arc<Mount>, comparison: Option<Comparison>) {
+    pub(in crate::session) fn attach(&self, mount: Arc<Mount>, comparison: Option<Comparison>) {
         let attached = Attached { mount, comparison };
         if self.attached.set(attached).is_err() {
             tracing::warn!("a mount was attached to its lease twice");
@@ -124,7 +124,7 @@ impl LeaseRenewal {
     }
 
     /// Completes when another writer took over and all writes are stopped.
-    pub(super) async fn until_fenced(&self) -> Epoch {
+    pub(in crate::session) async fn until_fenced(&self) -> Epoch {
         let mut fenced = self.fenced.subscribe();
         loop {
             if let Some(epoch) = *fenced.borrow_and_update() {
@@ -137,7 +137,7 @@ impl LeaseRenewal {
     }
 
     /// Returns the report that goes with a renewal. It is empty during recovery.
-    pub(super) fn client_report(&self) -> ClientReport {
+    pub(in crate::session) fn client_report(&self) -> ClientReport {
         let attached = self.attached.get();
         attached.map_or_else(ClientReport::default, |attached| {
             attached.mount.client_report()
@@ -155,7 +155,7 @@ impl LeaseRenewal {
 
     /// Whether a renewed lease is of no use, because metad was restored from a backup while the mount ran, or because
     /// the mount has stopped writing on its own. A cluster that was restored by an old version still renews the lease.
-    pub(super) fn is_outdated(&self) -> bool {
+    pub(in crate::session) fn is_outdated(&self) -> bool {
         let attached = self.attached.get();
         attached.is_some_and(|attached| {
             attached.comparison.is_some()
@@ -165,7 +165,7 @@ impl LeaseRenewal {
 
     /// Called when metad has refused the epoch of the lease because `current` is newer. Finds out why, and stops all
     /// writes if another writer took over.
-    pub(super) async fn refused(&self, current: Epoch) -> Refused {
+    pub(in crate::session) async fn refused(&self, current: Epoch) -> Refused {
         let attached = self.attached.get();
         let comparison = attached.and_then(|attached| attached.comparison.as_ref());
         let refused = match comparison {

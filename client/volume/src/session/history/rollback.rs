@@ -7,11 +7,11 @@
 //!
 //! metad is asked only when the epoch of the volume has changed, so an idle session causes no traffic.
 
-use super::{Session, keys};
 use crate::cluster::Cluster;
 use crate::error::MountError;
 use crate::kit::{KitError, RecoveryKit};
 use crate::lease::HeldLease;
+use crate::session::{Session, requests::keys};
 use parking_lot::Mutex;
 use qsfs_proto::api::Volume;
 use qsfs_zstor::id::{Epoch, KeyId, VolumeId};
@@ -27,7 +27,7 @@ struct SeenEpochs {
 }
 
 /// Finds out whether the volume was rolled back since the session recovered its state.
-pub(super) struct RollbackWatch {
+pub(in crate::session) struct RollbackWatch {
     cluster: Arc<dyn Cluster>,
     volume: VolumeId,
     seen: Mutex<SeenEpochs>,
@@ -35,7 +35,11 @@ pub(super) struct RollbackWatch {
 
 impl RollbackWatch {
     /// Watches for a session whose state belongs to `volume` at its epoch.
-    pub(super) fn new(cluster: &Arc<dyn Cluster>, volume: &Volume, rollback: Epoch) -> Arc<Self> {
+    pub(in crate::session) fn new(
+        cluster: &Arc<dyn Cluster>,
+        volume: &Volume,
+        rollback: Epoch,
+    ) -> Arc<Self> {
         Arc::new(Self {
             cluster: Arc::clone(cluster),
             volume: volume.id,
@@ -47,13 +51,16 @@ impl RollbackWatch {
     }
 
     /// Whether a rollback is known to have abandoned the state of the session. This is final.
-    pub(super) fn is_abandoned(&self) -> bool {
+    pub(in crate::session) fn is_abandoned(&self) -> bool {
         let seen = self.seen.lock();
         seen.rollback > seen.checked
     }
 
     /// Like [`Self::is_abandoned`], but knows of all rollbacks up to this epoch of the volume.
-    pub(super) async fn is_abandoned_at(&self, epoch: Epoch) -> Result<bool, MountError> {
+    pub(in crate::session) async fn is_abandoned_at(
+        &self,
+        epoch: Epoch,
+    ) -> Result<bool, MountError> {
         let checked = self.seen.lock().checked;
         if epoch > checked && !self.is_abandoned_now().await? {
             let mut seen = self.seen.lock();
@@ -65,7 +72,7 @@ impl RollbackWatch {
     }
 
     /// Like [`Self::is_abandoned`], but knows of all rollbacks before this call.
-    pub(super) async fn is_abandoned_now(&self) -> Result<bool, MountError> {
+    pub(in crate::session) async fn is_abandoned_now(&self) -> Result<bool, MountError> {
         if !self.is_abandoned() {
             let rollback = rollback_epoch(self.cluster.as_ref(), self.volume).await?;
             let mut seen = self.seen.lock();
@@ -75,7 +82,7 @@ impl RollbackWatch {
     }
 
     /// Returns the epoch that the last known rollback or restore of metad began. Both drop the tail.
-    pub(super) fn last_break(&self) -> Epoch {
+    pub(in crate::session) fn last_break(&self) -> Epoch {
         self.seen
             .lock()
             .rollback
@@ -83,7 +90,7 @@ impl RollbackWatch {
     }
 
     /// Whether the last known rollback began this epoch.
-    pub(super) fn has_begun(&self, epoch: Epoch) -> bool {
+    pub(in crate::session) fn has_begun(&self, epoch: Epoch) -> bool {
         epoch != Epoch(0) && self.seen.lock().rollback == epoch
     }
 
@@ -94,7 +101,7 @@ impl RollbackWatch {
 }
 
 /// Returns the epoch that the last rollback of a volume began, or 0.
-pub(super) async fn rollback_epoch(
+pub(in crate::session) async fn rollback_epoch(
     cluster: &dyn Cluster,
     volume: VolumeId,
 ) -> Result<Epoch, MountError> {
@@ -120,7 +127,7 @@ impl Session {
     /// A kit with a later key than the volume usually comes from an interrupted rotation, which is then completed.
     /// After a rollback, the later key may be that of an intruder, and using it would lock the owner's kit out again.
     /// So the session writes with the key of the volume. The kit keeps all its keys, because other states need them.
-    pub(super) async fn agree_on_key(
+    pub(in crate::session) async fn agree_on_key(
         &self,
         lease: &HeldLease,
         volume: &Volume,
@@ -140,7 +147,10 @@ impl Session {
 
     /// After a rollback, makes the key of the volume the key of this session. Shared mounts that do not lead need it
     /// for their link.
-    pub(super) fn follow_rolled_back_key(&self, volume: &Volume) -> Result<(), MountError> {
+    pub(in crate::session) fn follow_rolled_back_key(
+        &self,
+        volume: &Volume,
+    ) -> Result<(), MountError> {
         let is_rotated = self.context.key.lock().generations().count() > 1;
         if self.rollbacks.is_after_restore() && is_rotated {
             let key = key_up_to(

@@ -1,10 +1,10 @@
 //! What a shared mount needs to know of its session, and what it asks the session to do.
 
-use super::Session;
-use super::role::Role;
 use crate::error::MountError;
 use crate::kit::RecoveryKit;
 use crate::lease;
+use crate::session::Session;
+use crate::session::role::Role;
 use crate::store::staging::StagedDatafiles;
 use bytes::Bytes;
 use qsfs_fs::store_api::{DataExtent, StoreError};

@@ -4,13 +4,13 @@
 //! The inventory tells compaction what is committed, finds datafiles that are below policy or lost, and saves the
 //! records in the state directory. On a large volume, programs use the mount in the meantime.
 
-use super::comparison::{give_saved, live_elsewhere};
-use super::mount::Mount;
 use crate::cluster::{RECORDS_PAGE, may_lack_records};
 use crate::error::MountError;
 use crate::push::policy::meets_policy;
 use crate::push::transfer::TransferContext;
 use crate::push::unfinished;
+use crate::session::history::comparison::{give_saved, live_elsewhere};
+use crate::session::mount::Mount;
 use crate::store::layout::Stage;
 use crate::store::saved_records::{RecordsDraft, SavedRecords};
 use futures::future::{BoxFuture, FutureExt};
@@ -30,17 +30,17 @@ const SMALL_VOLUME_DATAFILES: usize = 10_000;
 const RETRY_PAUSES: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(4));
 
 /// The listing of all records of a volume, which a writer needs before it pushes.
-pub(super) struct Inventory {
-    pub(super) context: TransferContext,
-    pub(super) mount: Arc<Mount>,
-    pub(super) epoch: Epoch,
+pub(in crate::session) struct Inventory {
+    pub(in crate::session) context: TransferContext,
+    pub(in crate::session) mount: Arc<Mount>,
+    pub(in crate::session) epoch: Epoch,
 }
 
 impl Inventory {
     /// Starts the inventory, and returns a future that yields the datafiles below policy. On a large volume, or after a
     /// failed first attempt, that future takes the inventory while the volume is mounted. Otherwise the inventory is
     /// complete when this function returns.
-    pub(super) async fn begin(
+    pub(in crate::session) async fn begin(
         self,
     ) -> Result<BoxFuture<'static, BTreeSet<DatafileId>>, MountError> {
         block_in_place(|| self.mount.committed.watch_rewrites())?;

@@ -8,13 +8,13 @@
 //! otherwise                                   -> report the missing shards, so that the status shows the loss
 //! ```
 
-use super::mount::Mount;
 use crate::backends::Backends;
 use crate::cluster::{RECORDS_PAGE, may_lack_records};
 use crate::lease::HeldEpoch;
 use crate::push::COMMIT_DEADLINE;
 use crate::push::encode::EncodeError;
 use crate::push::transfer::{TransferContext, TransferError, transfer};
+use crate::session::mount::Mount;
 use crate::store::catalog::LocalFile;
 use crate::store::saved_records::SavedRecords;
 use futures::future::join_all;
@@ -68,7 +68,7 @@ impl ShardsFound {
 
 /// After each restore of metad from a backup, verifies that the encoding records still have their shards. Runs until
 /// the future is dropped.
-pub(super) async fn run(context: TransferContext, mount: Arc<Mount>) {
+pub(in crate::session) async fn run(context: TransferContext, mount: Arc<Mount>) {
     let mut states = mount.store.catalog().unverified().subscribe();
     loop {
         let state = states.borrow_and_update().clone();

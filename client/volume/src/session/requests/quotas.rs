@@ -1,7 +1,7 @@
 //! Shows and changes the quotas of directories, for requests on the control socket.
 
-use super::Session;
 use crate::control::{QuotaChange, QuotaStatus};
+use crate::session::Session;
 use qsfs_fs::filesystem::{FileSystem, FsError};
 use qsfs_fs::namespace::QuotaLimits;
 use qsfs_fs::namespace::Time;

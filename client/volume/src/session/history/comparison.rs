@@ -12,10 +12,6 @@
 //! and no journal is committed whose predecessors have no record. An interrupted comparison is repeated from the
 //! beginning.
 
-use super::keys;
-use super::lost::LostContents;
-use super::mount::Mount;
-use super::rollback::RollbackWatch;
 use crate::cluster::all_records;
 use crate::error::MountError;
 use crate::fetch::search::{find_shard, has_enough_shards};
@@ -23,6 +19,10 @@ use crate::lease::{self, Refused};
 use crate::push::transfer::TransferContext;
 use crate::push::{COMMIT_DEADLINE, KnownRecords, Pusher};
 use crate::recover::history::LocalHistory;
+use crate::session::damage::lost::LostContents;
+use crate::session::history::rollback::RollbackWatch;
+use crate::session::mount::Mount;
+use crate::session::requests::keys;
 use crate::state::ClientFile;
 use crate::store::saved_records::SavedRecords;
 use parking_lot::Mutex;
@@ -43,21 +43,21 @@ const AGENTS_WAIT: Duration = Duration::from_secs(20);
 const AGENTS_LOOK_EVERY: Duration = Duration::from_secs(1);
 
 /// Repeats the comparison for a running mount.
-pub(super) struct Comparison {
-    pub(super) context: TransferContext,
-    pub(super) holder_id: ClientId,
-    pub(super) rollbacks: Arc<RollbackWatch>,
+pub(in crate::session) struct Comparison {
+    pub(in crate::session) context: TransferContext,
+    pub(in crate::session) holder_id: ClientId,
+    pub(in crate::session) rollbacks: Arc<RollbackWatch>,
     /// This token is cancelled when the session ends.
-    pub(super) tasks: CancellationToken,
-    pub(super) client_file: Arc<Mutex<ClientFile>>,
-    pub(super) mount: Arc<Mount>,
-    pub(super) pusher: Pusher,
+    pub(in crate::session) tasks: CancellationToken,
+    pub(in crate::session) client_file: Arc<Mutex<ClientFile>>,
+    pub(in crate::session) mount: Arc<Mount>,
+    pub(in crate::session) pusher: Pusher,
 }
 
 impl Comparison {
     /// Handles metad's refusal of the epoch of the lease. If the only reason is that metad was restored from a backup,
     /// this acquires a new epoch and continues under that epoch.
-    pub(super) async fn resume(&self) -> Result<Refused, MountError> {
+    pub(in crate::session) async fn resume(&self) -> Result<Refused, MountError> {
         let context = &self.context;
         let cluster = context.cluster.as_ref();
         let volume = cluster.volume_by_id(context.volume).await;
@@ -163,7 +163,7 @@ fn is_free(volume: &Volume, began_anew: u64, held: Epoch, client: ClientId) -> b
 
 /// Returns the datafiles that files use and that are not local, with their live bytes. Each of these datafiles needs a
 /// record in metad to be readable. Blocking.
-pub(super) fn live_elsewhere(
+pub(in crate::session) fn live_elsewhere(
     context: &TransferContext,
     namespace: &Namespace,
 ) -> Result<BTreeMap<DatafileId, u64>, MountError> {
@@ -178,7 +178,7 @@ pub(super) fn live_elsewhere(
 
 /// Sends metad the locally saved records of the `missing` datafiles, for which metad has no records. Returns the
 /// records that metad accepted, and the contents that remain lost.
-pub(super) async fn give_saved(
+pub(in crate::session) async fn give_saved(
     context: &TransferContext,
     epoch: Epoch,
     mut missing: BTreeMap<DatafileId, u64>,

@@ -3,11 +3,11 @@
 //!
 //! Every loss is an entry in the log of metad, so nothing is asked while that log stands still.
 
-use super::damage::{RoutineRescue, UnrecordedReporter};
-use super::mount::Mount;
 use crate::fetch::Fetcher;
 use crate::push::lost_shards::store_again;
 use crate::push::transfer::TransferContext;
+use crate::session::damage::{RoutineRescue, UnrecordedReporter};
+use crate::session::mount::Mount;
 use qsfs_proto::api::MetadError;
 use qsfs_proto::backoff::Backoff;
 use qsfs_proto::ticks::next_tick;
@@ -52,7 +52,7 @@ struct Healing {
 }
 
 /// Runs until the future is dropped. `writer` is the mount, unless it follows.
-pub(super) async fn run(
+pub(in crate::session) async fn run(
     context: TransferContext,
     fetcher: Arc<Fetcher>,
     writer: Option<Arc<Mount>>,

@@ -5,8 +5,6 @@
 //!     -> tell metad about the lost records that retention still holds
 //! ```
 
-use super::damage::{LostDatafiles, UnrecordedReporter, rescue};
-use super::{Session, SyncError};
 use crate::backlog::WaitLimit;
 use crate::compaction::CompactionError;
 use crate::compaction::rescue::{HitExtents, LossEvidence};
@@ -14,6 +12,8 @@ use crate::control::Progress;
 use crate::push::COMMIT_DEADLINE;
 use crate::push::lost_shards::{LostShards, store_again};
 use crate::push::policy::can_meet_policy;
+use crate::session::damage::{LostDatafiles, UnrecordedReporter, rescue};
+use crate::session::{Session, SyncError};
 use qsfs_proto::ErrorKind;
 use qsfs_proto::api::{Backend, Intent, MetadError, Mutation, Verdict};
 use qsfs_zstor::id::{BackendId, DatafileId, Stream};

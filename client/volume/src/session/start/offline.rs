@@ -10,16 +10,16 @@
 //! in which the same inode numbers mean other files. The session cannot do that while programs use it, so it stays as
 //! it is, and leaves the decision to the next mount.
 
-use super::Session;
-use super::continuation::LocalWork;
-use super::inputs::{local_work, records_for_recovery};
-use super::role::RoleEvent;
-use super::role::main_home::{HomeMountKind, MainHome};
-use super::view::VolumeView;
 use crate::error::MountError;
 use crate::lease::{self, HeldLease};
 use crate::recover::history::LocalHistory;
 use crate::recover::local_datafiles;
+use crate::session::Session;
+use crate::session::role::RoleEvent;
+use crate::session::role::main_home::{HomeMountKind, MainHome};
+use crate::session::start::continuation::LocalWork;
+use crate::session::start::inputs::{local_work, records_for_recovery};
+use crate::session::view::VolumeView;
 use crate::store::LocalStore;
 use crate::store::ids::is_unique;
 use crate::store::layout::Stage;
@@ -57,7 +57,7 @@ type RecordsById<'a> = BTreeMap<DatafileId, &'a EncodingRecord>;
 
 impl Session {
     /// Takes the first role of a session that begins offline. `cause` says why the cluster cannot be used.
-    pub(super) async fn wait_for_cluster(
+    pub(in crate::session) async fn wait_for_cluster(
         &self,
         cause: &str,
         view: &VolumeView,
@@ -70,7 +70,7 @@ impl Session {
     }
 
     /// Returns a message for users if the session has begun offline and has not joined the cluster.
-    pub(super) fn offline_problem(&self) -> Option<String> {
+    pub(in crate::session) fn offline_problem(&self) -> Option<String> {
         let is_offline = self.mount.role.get().is_offline();
         is_offline.then(|| self.following.age.borrow().problem.clone())
     }
@@ -80,7 +80,7 @@ impl Session {
     }
 
     /// Takes the role that a normal start would take now. After an error, the session is still offline.
-    pub(super) async fn reconnect(&self, view: &VolumeView) -> Result<(), MountError> {
+    pub(in crate::session) async fn reconnect(&self, view: &VolumeView) -> Result<(), MountError> {
         // A front end that keeps its role is mounted again instead.
         let must_wait = |kind| kind != HomeMountKind::InPlace || view.main == MainHome::Unknown;
         if self.terms.home_kind().is_some_and(must_wait) {
@@ -146,7 +146,7 @@ impl Session {
     }
 
     /// Whether the session was asked to write, and has changes that are not pushed.
-    pub(super) fn holds_unpushed_changes(&self) -> bool {
+    pub(in crate::session) fn holds_unpushed_changes(&self) -> bool {
         !self.terms.read_only && self.local().unpushed_bytes() > 0
     }
 
@@ -260,7 +260,7 @@ impl Session {
 }
 
 /// Returns the message of a session that waits for the cluster.
-pub(super) fn waiting_text(cause: &str) -> String {
+pub(in crate::session) fn waiting_text(cause: &str) -> String {
     format!(
         "this mount is read-only and has only its local data and the disks of its home, until it can use the cluster \
          again ({cause})"

@@ -4,18 +4,18 @@
 //! request in metad -> the standby checks itself and accepts in its report -> the writer pushes and steps down
 //! ```
 //!
-//! If the standby fails after that, the former writer takes the volume back ([`super::failover`]).
+//! If the standby fails after that, the former writer takes the volume back ([`crate::session::role::failover`]).
 
-use super::Session;
-use super::SyncError;
-use super::follower::FollowerAge;
-use super::role::RoleEvent;
-use super::role::main_home::MainHome;
-use super::view::VolumeView;
 use crate::backlog::WaitLimit;
 use crate::error::MountError;
 use crate::lease;
 use crate::push::SettleError;
+use crate::session::Session;
+use crate::session::SyncError;
+use crate::session::follower::FollowerAge;
+use crate::session::role::RoleEvent;
+use crate::session::role::main_home::MainHome;
+use crate::session::view::VolumeView;
 use qsfs_proto::api::{FollowerReport, MetadError};
 use qsfs_proto::clock::millis;
 use qsfs_proto::round_trip::allowance_for;
@@ -39,7 +39,7 @@ const LAST_STALL_MAX: Duration = Duration::from_secs(20);
 
 /// Why a handover failed, so that the writer keeps the volume.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum HandoverError {
+pub(in crate::session) enum HandoverError {
     #[error("the mount ends")]
     MountEnds,
     #[error("the request was withdrawn")]
@@ -60,7 +60,7 @@ pub(super) enum HandoverError {
 
 /// For whom a writer steps down.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Recipient {
+pub(in crate::session) enum Recipient {
     /// The standby that a request names, if it can take over.
     Standby,
     /// The main home, whether or not a mount runs there.
@@ -78,7 +78,7 @@ impl Recipient {
 
 impl Session {
     /// Pushes everything and releases the lease.
-    pub(super) async fn hand_over(
+    pub(in crate::session) async fn hand_over(
         &self,
         to: Recipient,
         view: &VolumeView,
@@ -148,7 +148,7 @@ impl Session {
 
     /// Returns what this session reports to metad as a follower, or `None` if it is the writer or shows a
     /// retained state.
-    pub(super) fn follower_report(&self) -> Option<FollowerReport> {
+    pub(in crate::session) fn follower_report(&self) -> Option<FollowerReport> {
         if self.lease().is_some() || self.context.cluster.retained_state().is_some() {
             return None;
         }

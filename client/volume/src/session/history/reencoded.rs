@@ -4,8 +4,8 @@
 //! the saved records then say where the new shards are. This module makes no calls to metad while all saved records
 //! have the geometry of the policy.
 
-use super::mount::Mount;
 use crate::push::transfer::TransferContext;
+use crate::session::mount::Mount;
 use qsfs_proto::ticks::{next_idle_tick, next_tick};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -21,7 +21,7 @@ const PAUSE_MIN: Duration = Duration::from_secs(1);
 const PAUSE_MAX: Duration = Duration::from_secs(60);
 
 /// Polls metad for the records of re-encoded datafiles and saves them. Runs until the future is dropped.
-pub(super) async fn run(context: TransferContext, mount: Arc<Mount>) {
+pub(in crate::session) async fn run(context: TransferContext, mount: Arc<Mount>) {
     // Until they are verified, the records of a restored metad are older than the saved records.
     let is_in_doubt =
         || !mount.cache.may_evict() || mount.store.catalog().unverified().is_pending();

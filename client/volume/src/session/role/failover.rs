@@ -1,16 +1,16 @@
 //! Watches who writes the volume. A standby takes over when the lease ends, and a writer hands over when it is asked
 //! to, or when its home is no longer the main one.
 
-use super::FOLLOWER_CACHE_MAX;
-use super::Session;
-use super::handover::{HandoverError, Recipient};
-use super::renewal::KeptLease;
-use super::role::main_home::{HomeMountKind, MainHome, NamedWriter};
-use super::role::{Duty, Role, RoleEvent, WriterFacts};
-use super::view::VolumeView;
 use crate::error::MountError;
 use crate::kit::RecoveryKit;
 use crate::lease::{self, HeldLease};
+use crate::session::FOLLOWER_CACHE_MAX;
+use crate::session::Session;
+use crate::session::role::handover::{HandoverError, Recipient};
+use crate::session::role::main_home::{HomeMountKind, MainHome, NamedWriter};
+use crate::session::role::renewal::KeptLease;
+use crate::session::role::{Duty, Role, RoleEvent, WriterFacts};
+use crate::session::view::VolumeView;
 use parking_lot::Mutex;
 use qsfs_proto::api::{Mutation, Volume};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -28,31 +28,31 @@ const RETRY_PAUSE: Duration = Duration::from_secs(5);
 
 /// How the volume has last passed to this session, or is passing from it.
 #[derive(Default)]
-pub(super) struct Succession {
+pub(in crate::session) struct Succession {
     was_handed_over: AtomicBool,
     is_handing_over: AtomicBool,
     takeover_failure: Mutex<Option<String>>,
     /// Cancelled when the session has acquired a lease that only a new mount can use.
-    pub(super) needs_new_mount: CancellationToken,
+    pub(in crate::session) needs_new_mount: CancellationToken,
 }
 
 impl Succession {
     /// Whether the former writer had released the lease that this session has last acquired.
-    pub(super) fn was_handed_over(&self) -> bool {
+    pub(in crate::session) fn was_handed_over(&self) -> bool {
         self.was_handed_over.load(Ordering::Acquire)
     }
 
     /// Notes that a standby has accepted a handover, for which the backlog is pushed now.
-    pub(super) fn begin_handover(&self) {
+    pub(in crate::session) fn begin_handover(&self) {
         self.is_handing_over.store(true, Ordering::Release);
     }
 
-    pub(super) fn is_handing_over(&self) -> bool {
+    pub(in crate::session) fn is_handing_over(&self) -> bool {
         self.is_handing_over.load(Ordering::Acquire)
     }
 
     /// Returns why the last takeover has failed, unless the volume has a writer again.
-    pub(super) fn takeover_failure(&self) -> Option<String> {
+    pub(in crate::session) fn takeover_failure(&self) -> Option<String> {
         self.takeover_failure.lock().clone()
     }
 }
@@ -157,7 +157,7 @@ impl Session {
     }
 
     /// Whether the rule of the main home, if the session has one, lets it become the writer.
-    pub(super) fn may_ask_for_lease(&self, view: &VolumeView) -> bool {
+    pub(in crate::session) fn may_ask_for_lease(&self, view: &VolumeView) -> bool {
         let began_anew = self.context.cluster.began_anew();
         let writer = NamedWriter::of(
             &view.volume,
@@ -322,7 +322,7 @@ impl Session {
     }
 
     /// Makes a lease that was just acquired the lease of this session, and starts to renew it.
-    pub(super) async fn hold(
+    pub(in crate::session) async fn hold(
         &self,
         mut lease: HeldLease,
         view: &VolumeView,
@@ -335,7 +335,10 @@ impl Session {
     }
 
     /// Lets programs write, after [`Self::prepare_to_write`].
-    pub(super) async fn accept_writes(&self, view: &VolumeView) -> Result<(), MountError> {
+    pub(in crate::session) async fn accept_writes(
+        &self,
+        view: &VolumeView,
+    ) -> Result<(), MountError> {
         self.mount.role.confirm_lease();
         // Wait until the attributes in the kernel's cache have expired. Otherwise an append could use a file size from
         // before the takeover. On shared mounts, the leader chooses the offset of an append.
@@ -353,7 +356,7 @@ impl Session {
     }
 
     /// Takes the tail over and starts the push. `view` must have been read under the lease.
-    pub(super) async fn prepare_to_write(
+    pub(in crate::session) async fn prepare_to_write(
         &self,
         lease: &HeldLease,
         view: &VolumeView,
@@ -378,14 +381,14 @@ impl Session {
     }
 
     /// Whether the session has the key that the volume uses now.
-    pub(super) fn has_key_of(&self, volume: &Volume) -> bool {
+    pub(in crate::session) fn has_key_of(&self, volume: &Volume) -> bool {
         volume.key_id == self.volume.key_id
             || RecoveryKit::load(&self.local().dir().kit())
                 .is_ok_and(|kit| kit.verify(volume).is_ok())
     }
 
     /// Checks that this standby can become the writer. Fails if the volume must be mounted again to write correctly.
-    pub(super) fn check_standby(&self, view: &VolumeView) -> Result<(), MountError> {
+    pub(in crate::session) fn check_standby(&self, view: &VolumeView) -> Result<(), MountError> {
         let why = if self.rollbacks.is_abandoned() {
             "the volume was rolled back"
         } else if !self.has_key_of(&view.volume) {

@@ -1,8 +1,5 @@
 //! `qsfs sync`: seals and pushes everything, and waits until it is committed and meets the policy.
 
-use super::Session;
-use super::damage::LostDatafiles;
-use super::stranded::USUAL_WINDOW;
 use crate::backlog::WaitLimit;
 use crate::cluster::PolicyStanding;
 use crate::control::{Progress, Synced};
@@ -10,6 +7,9 @@ use crate::lease;
 use crate::push::at_home::ANSWER_AGE_MAX;
 use crate::push::policy::{below_policy, can_meet_policy};
 use crate::push::{Pusher, SettleError, seal_open_datafiles};
+use crate::session::Session;
+use crate::session::damage::LostDatafiles;
+use crate::session::history::stranded::USUAL_WINDOW;
 use crate::store::layout::Stage;
 use qsfs_proto::ErrorKind;
 use qsfs_proto::api::MetadError;

@@ -45,7 +45,7 @@ fn month(seconds: i64) -> i64 {
 /// Whether a snapshot is due: the last scheduled snapshot, or else the creation of the volume, lies outside the current
 /// period. The period is the shortest one that the rule uses. A time in the future counts too, because the clock may
 /// have been wrong then.
-pub(super) fn is_due(
+pub(in crate::session) fn is_due(
     rule: &KeepRule,
     snapshots: &[SnapshotInfo],
     volume_created: Option<i64>,
@@ -64,7 +64,7 @@ pub(super) fn is_due(
 }
 
 /// Returns the date of a scheduled snapshot. A clock that is behind the cluster would make it look old.
-pub(super) fn date(own: Time, cluster_ms: u64) -> Time {
+pub(in crate::session) fn date(own: Time, cluster_ms: u64) -> Time {
     let seconds = (cluster_ms / 1_000).cast_signed();
     match own.seconds < seconds - TOLERANCE_SECONDS {
         true => Time { seconds, nanos: 0 },
@@ -77,7 +77,7 @@ pub(super) fn date(own: Time, cluster_ms: u64) -> Time {
 ///
 /// A snapshot that is dated after `cluster_ms` has no age, and takes the place of no other. Only [`UNDATED_MAX`] of
 /// these stay beyond the rule, so that a writer whose clock stays ahead does not collect snapshots without limit.
-pub(super) fn expired<'a>(
+pub(in crate::session) fn expired<'a>(
     rule: &KeepRule,
     snapshots: &'a [SnapshotInfo],
     time: &WitnessedTime,

@@ -1,17 +1,5 @@
 //! Says what kind of session is wanted, and builds it.
 
-use super::failover::Succession;
-use super::follower::{Follower, FollowerReplica, Following};
-use super::inputs::MountInputs;
-use super::mount::{Mount, report_gap};
-use super::renewal::KeptLease;
-use super::role::main_home::{HomeMountKind, HomeRule, NamedWriter};
-use super::role::owner::RoleOwner;
-use super::role::{RoleEvent, RoleSettings};
-use super::rollback::RollbackWatch;
-use super::stranded::StrandedReporter;
-use super::view::{VolumeView, read_main_home};
-use super::{Session, SessionParts, SuspendedSession, disk_watch, must_close_gap, snapshots};
 use crate::backends::Backends;
 use crate::cache::Cache;
 use crate::compaction::Compaction;
@@ -20,6 +8,20 @@ use crate::lease::{self, HeldEpoch, HeldLease};
 use crate::push::committed_data::CommittedData;
 use crate::push::transfer::TransferContext;
 use crate::recover::{Recovered, log_set_aside};
+use crate::session::follower::{Follower, FollowerReplica, Following};
+use crate::session::history::rollback::RollbackWatch;
+use crate::session::history::stranded::StrandedReporter;
+use crate::session::mount::{Mount, report_gap};
+use crate::session::role::failover::Succession;
+use crate::session::role::main_home::{HomeMountKind, HomeRule, NamedWriter};
+use crate::session::role::owner::RoleOwner;
+use crate::session::role::renewal::KeptLease;
+use crate::session::role::{RoleEvent, RoleSettings};
+use crate::session::start::inputs::MountInputs;
+use crate::session::view::{VolumeView, read_main_home};
+use crate::session::{
+    Session, SessionParts, SuspendedSession, must_close_gap, role::disk_watch, snapshots,
+};
 use crate::store::saved_records::SavedRecords;
 use crate::store::{LocalStore, StoreEvents};
 use crate::tail::TailOptions;
@@ -59,28 +61,28 @@ pub(crate) enum Start<'a> {
 }
 
 /// The part of a plan that holds for as long as the session.
-pub(super) struct SessionTerms {
-    pub(super) client: ClientId,
+pub(in crate::session) struct SessionTerms {
+    pub(in crate::session) client: ClientId,
     /// The id under which the session holds the lease, or would hold it.
-    pub(super) holder_id: ClientId,
-    pub(super) tail: TailOptions,
+    pub(in crate::session) holder_id: ClientId,
+    pub(in crate::session) tail: TailOptions,
     /// Whether the session was asked never to write.
-    pub(super) read_only: bool,
+    pub(in crate::session) read_only: bool,
     /// The user who becomes the owner of the root directory, if the session creates that directory.
-    pub(super) founder: Caller,
+    pub(in crate::session) founder: Caller,
     /// Whether the session, as the writer, answers changes only when they are in the tail.
-    pub(super) answers_from_tail: bool,
+    pub(in crate::session) answers_from_tail: bool,
     /// See [`qsfs_shared::SharedOptions::never_leads`].
-    pub(super) never_leads: bool,
-    pub(super) home: Option<HomeRule>,
+    pub(in crate::session) never_leads: bool,
+    pub(in crate::session) home: Option<HomeRule>,
 }
 
 impl SessionTerms {
-    pub(super) fn home_kind(&self) -> Option<HomeMountKind> {
+    pub(in crate::session) fn home_kind(&self) -> Option<HomeMountKind> {
         self.home.as_ref().map(|home| home.kind)
     }
 
-    pub(super) fn is_unshared_home(&self) -> bool {
+    pub(in crate::session) fn is_unshared_home(&self) -> bool {
         self.home_kind()
             .is_some_and(|kind| kind != HomeMountKind::Shared)
     }

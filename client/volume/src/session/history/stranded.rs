@@ -5,10 +5,10 @@
 //! A leading shared mount usually answers only changes that are in the tail. What it has not pushed is kept aside like
 //! the changes of any writer, but is deleted when the [term](WriterTerm) of a later writer covers it.
 
-use super::mount::Mount;
 use crate::error::MountError;
 use crate::push::transfer::TransferContext;
 use crate::recover::taken_back::undone_pushes;
+use crate::session::mount::Mount;
 use crate::stranded::{self, describe, is_exported_in_place};
 use qsfs_fs::namespace::WriterTerm;
 use qsfs_proto::api::{MetadError, StrandedData};
@@ -26,7 +26,7 @@ use tokio::task::block_in_place;
 const REPORT_DEADLINE: Duration = Duration::from_secs(2);
 /// The age from which a change that is not in the tail is reported. Losing younger changes is a normal risk of every
 /// writer.
-pub(super) const USUAL_WINDOW: Duration = Duration::from_secs(2);
+pub(in crate::session) const USUAL_WINDOW: Duration = Duration::from_secs(2);
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 /// The same for an idle writer, which can hardly have anything new to report. Each look wakes several threads.
 const IDLE_LOOK_EVERY: Duration = Duration::from_secs(30);
@@ -40,7 +40,7 @@ enum Reported {
     Known(Option<StrandedData>),
 }
 
-pub(super) struct StrandedReporter {
+pub(in crate::session) struct StrandedReporter {
     context: TransferContext,
     mount: Arc<Mount>,
     client: ClientId,
@@ -51,11 +51,11 @@ pub(super) struct StrandedReporter {
     /// Held while copies are deleted.
     removing: parking_lot::Mutex<()>,
     /// Set if this is a shared mount, which may have a queue of write-behind.
-    pub(super) shared: OnceLock<Weak<SharedMount>>,
+    pub(in crate::session) shared: OnceLock<Weak<SharedMount>>,
 }
 
 impl StrandedReporter {
-    pub(super) fn new(
+    pub(in crate::session) fn new(
         context: &TransferContext,
         mount: &Arc<Mount>,
         client: ClientId,
@@ -79,17 +79,17 @@ impl StrandedReporter {
         })
     }
 
-    pub(super) fn stop_awaiting_term(&self) {
+    pub(in crate::session) fn stop_awaiting_term(&self) {
         self.awaits_term.store(false, Ordering::Release);
     }
 
     /// Whether it is too early to call the changes that this mount has not pushed stranded.
-    pub(super) fn awaits_term(&self) -> bool {
+    pub(in crate::session) fn awaits_term(&self) -> bool {
         self.awaits_term.load(Ordering::Acquire)
     }
 
     /// Deletes what was kept aside although the volume has it, and returns the newest term. Blocking.
-    pub(super) fn remove_copies(&self) -> Option<WriterTerm> {
+    pub(in crate::session) fn remove_copies(&self) -> Option<WriterTerm> {
         let _removing = self.removing.lock();
         let term = self.mount.filesystem.namespace().writer_term().ok()??;
         let store = &self.mount.store;
@@ -103,7 +103,7 @@ impl StrandedReporter {
     }
 
     /// Checks periodically for stranded changes and updates the report. Runs until the future is dropped.
-    pub(super) async fn run(self: Arc<Self>) {
+    pub(in crate::session) async fn run(self: Arc<Self>) {
         let mut looked: Option<Instant> = None;
         let mut compared_start = None;
         loop {
@@ -150,7 +150,7 @@ impl StrandedReporter {
     }
 
     /// Sends a report if the last report is no longer true. Changes younger than `window` do not count.
-    pub(super) async fn update(&self, window: Duration) {
+    pub(in crate::session) async fn update(&self, window: Duration) {
         let mut reported = self.reported.lock().await;
         let data = match block_in_place(|| self.find(window)) {
             Ok(Reported::Known(data)) if *reported != Reported::Known(data.clone()) => data,

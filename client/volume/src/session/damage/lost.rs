@@ -20,7 +20,7 @@ const LOOKED_AT_MAX: usize = 200_000;
 
 /// The file contents that exist nowhere any more, for the report of the mount.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct LostContents {
+pub(in crate::session) struct LostContents {
     /// The lost datafiles, with the bytes of file contents in each.
     datafiles: BTreeMap<DatafileId, u64>,
     /// Some of the files that use the lost datafiles.
@@ -32,7 +32,7 @@ pub(super) struct LostContents {
 
 impl LostContents {
     /// The result of a comparison that has found nothing missing.
-    pub(super) fn none() -> Self {
+    pub(in crate::session) fn none() -> Self {
         Self {
             changed_ms: Some(now_ms()),
             ..Self::default()
@@ -40,7 +40,7 @@ impl LostContents {
     }
 
     /// Finds files with contents in these datafiles.
-    pub(super) async fn find(
+    pub(in crate::session) async fn find(
         datafiles: BTreeMap<DatafileId, u64>,
         namespace: &Arc<Namespace>,
     ) -> Result<Self, MountError> {
@@ -65,7 +65,7 @@ impl LostContents {
     }
 
     /// Removes datafiles that no file uses any more.
-    pub(super) fn retain(&mut self, is_live: impl Fn(DatafileId) -> bool) {
+    pub(in crate::session) fn retain(&mut self, is_live: impl Fn(DatafileId) -> bool) {
         let before = self.datafiles.len();
         self.datafiles.retain(|id, _| is_live(*id));
         if self.datafiles.len() < before {
@@ -73,24 +73,24 @@ impl LostContents {
         }
     }
 
-    pub(super) fn datafiles(&self) -> Vec<DatafileId> {
+    pub(in crate::session) fn datafiles(&self) -> Vec<DatafileId> {
         self.datafiles.keys().copied().collect()
     }
 
-    pub(super) fn contains(&self, id: DatafileId) -> bool {
+    pub(in crate::session) fn contains(&self, id: DatafileId) -> bool {
         self.datafiles.contains_key(&id)
     }
 
     /// Returns the number of lost datafiles for metad, if it is known. `unpushed_since_ms` is the time of the oldest
     /// change that is not pushed. A loss ends only when the changes that have ended it are pushed.
-    pub(super) fn settled_count(&self, unpushed_since_ms: Option<u64>) -> Option<u64> {
+    pub(in crate::session) fn settled_count(&self, unpushed_since_ms: Option<u64>) -> Option<u64> {
         let changed_ms = self.changed_ms?;
         let is_pushed = unpushed_since_ms.is_none_or(|since_ms| since_ms > changed_ms);
         (is_pushed || !self.datafiles.is_empty()).then_some(self.datafiles.len() as u64)
     }
 
     /// Returns a message for users about the lost contents, or `None` if nothing is lost.
-    pub(super) fn text(&self) -> Option<String> {
+    pub(in crate::session) fn text(&self) -> Option<String> {
         if self.datafiles.is_empty() {
             return None;
         }

@@ -1,11 +1,6 @@
 //! The first steps of a session: reads the volume and the records that recovery needs, and recovers the state
 //! directory.
 
-use super::continuation::{LocalWork, StartFacts, StartsAs};
-use super::role::main_home::MainHome;
-use super::rollback::rollback_epoch;
-use super::view::VolumeView;
-use super::{SessionParts, fitted_settings};
 use crate::backends::Backends;
 use crate::cluster::{Cluster, records_after, records_from};
 use crate::error::MountError;
@@ -15,6 +10,11 @@ use crate::lease::holder_id::are_related;
 use crate::recover::history::LocalHistory;
 use crate::recover::taken_back::{has_set_aside_state, is_recreated};
 use crate::recover::{RecoverFrom, Recovered, local_datafiles, offline, recover_as, take_back};
+use crate::session::history::rollback::rollback_epoch;
+use crate::session::role::main_home::MainHome;
+use crate::session::start::continuation::{LocalWork, StartFacts, StartsAs};
+use crate::session::view::VolumeView;
+use crate::session::{SessionParts, fitted_settings};
 use crate::store::ids::IdGeneration;
 use crate::store::layout::{DatafileName, Stage, StateDir};
 use crate::store::open::local_names;
@@ -31,17 +31,17 @@ use std::time::{Duration, Instant};
 use tokio::task::block_in_place;
 
 /// What the session reads and recovers before it starts anything.
-pub(super) struct MountInputs {
-    pub(super) view: VolumeView,
+pub(in crate::session) struct MountInputs {
+    pub(in crate::session) view: VolumeView,
     /// The epoch at which the cluster started after its last restore from a backup, as of the time when the records
     /// were read. 0 if the cluster was never restored.
-    pub(super) began_anew: u64,
+    pub(in crate::session) began_anew: u64,
     /// The epoch that the last rollback of the volume began; 0 if there was none, or if the session is offline.
-    pub(super) rollback_epoch: Epoch,
-    pub(super) generation: IdGeneration,
-    pub(super) backends: Arc<Backends>,
-    pub(super) fetcher: Arc<Fetcher>,
-    pub(super) recovered: Recovered,
+    pub(in crate::session) rollback_epoch: Epoch,
+    pub(in crate::session) generation: IdGeneration,
+    pub(in crate::session) backends: Arc<Backends>,
+    pub(in crate::session) fetcher: Arc<Fetcher>,
+    pub(in crate::session) recovered: Recovered,
 }
 
 fn backends_of(parts: &SessionParts, home: Option<LocationName>) -> Arc<Backends> {
@@ -50,7 +50,7 @@ fn backends_of(parts: &SessionParts, home: Option<LocationName>) -> Arc<Backends
 }
 
 impl MountInputs {
-    pub(super) async fn gather(
+    pub(in crate::session) async fn gather(
         parts: &mut SessionParts,
         lease: Option<&HeldLease>,
         standby: bool,
@@ -78,7 +78,7 @@ impl MountInputs {
         let rollback_epoch = rollback_epoch?;
         let setbacks = (began_anew, rollback_epoch);
         let last_setback = rollback_epoch.max(Epoch(began_anew));
-        parts.key = super::keys::after_setback(&parts.key, last_setback);
+        parts.key = crate::session::requests::keys::after_setback(&parts.key, last_setback);
         let is_abandoned = note_rollback(parts, lease, &mut view, rollback_epoch)?;
         let generation = IdGeneration::new(&volume, began_anew);
         block_in_place(|| generation.save(parts.media.as_ref(), &parts.dir));
@@ -176,7 +176,7 @@ impl MountInputs {
     }
 
     /// Recovers the state directory without the cluster. The view has the head and the epoch that were last seen here.
-    pub(super) fn offline(
+    pub(in crate::session) fn offline(
         parts: &SessionParts,
         home: Option<LocationName>,
     ) -> Result<Self, MountError> {
@@ -273,7 +273,7 @@ async fn take_back_set_aside(
 }
 
 /// Lists the records that recovery needs; see [`RecoverFrom::records`].
-pub(super) async fn records_for_recovery(
+pub(in crate::session) async fn records_for_recovery(
     cluster: &dyn Cluster,
     media: &Arc<dyn Media>,
     dir: &StateDir,
@@ -296,7 +296,7 @@ pub(super) async fn records_for_recovery(
 }
 
 /// Compares the unpushed datafiles with the volume. The client has last used them at the epoch `known`. Blocking.
-pub(super) fn local_work(
+pub(in crate::session) fn local_work(
     local: &LocalHistory<'_>,
     (client, known): (ClientId, Epoch),
     view: &VolumeView,

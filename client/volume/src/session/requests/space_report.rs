@@ -1,10 +1,10 @@
 //! `qsfs gc`: what the data of the volume on each backend is used for.
 
-use super::Session;
 use crate::cluster::all_records;
 use crate::compaction::audit::audit;
 use crate::control::{BackendSpace, SpaceReport};
 use crate::error::MountError;
+use crate::session::Session;
 use crate::space_check::scale;
 use qsfs_zstor::id::{BackendId, Stream};
 use std::collections::BTreeMap;

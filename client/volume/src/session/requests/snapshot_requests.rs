@@ -1,9 +1,9 @@
 //! Makes and removes the snapshots that another machine asks for through metad.
 
-use super::Session;
 use crate::backlog::WaitLimit;
 use crate::control::SnapshotAction;
 use crate::lease;
+use crate::session::Session;
 use qsfs_fs::filesystem::FsError;
 use qsfs_fs::namespace::ApplyError;
 use qsfs_proto::api::{Mutation, SnapshotRequest};

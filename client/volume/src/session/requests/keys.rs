@@ -4,8 +4,6 @@
 //! be read with a kit that metad accepts. metad gets the verifier of a key before the key itself is announced, so that
 //! the present key can always be proven.
 
-use super::damage::LostDatafiles;
-use super::{Session, SyncError};
 use crate::backlog::WaitLimit;
 use crate::cluster::Cluster;
 use crate::cluster::all_records;
@@ -15,6 +13,8 @@ use crate::fetch::FetchError;
 use crate::kit::RecoveryKit;
 use crate::lease::{ACQUIRE_DEADLINE, HeldLease};
 use crate::push::transfer::TransferContext;
+use crate::session::damage::LostDatafiles;
+use crate::session::{Session, SyncError};
 use crate::store::layout::StateDir;
 use qsfs_proto::api::{MetadError, Mutation, Secret, Volume};
 use qsfs_proto::backoff::Backoff;
@@ -47,7 +47,7 @@ fn wrong_key(volume: &Volume, reason: impl ToString) -> MountError {
 }
 
 /// As [`VolumeKey::after_setback`], but it warns if retired keys open data again.
-pub(super) fn after_setback(key: &VolumeKey, begun: Epoch) -> VolumeKey {
+pub(in crate::session) fn after_setback(key: &VolumeKey, begun: Epoch) -> VolumeKey {
     let usable = key.after_setback(begun);
     if usable.retired() != key.retired() {
         tracing::warn!(
@@ -59,7 +59,7 @@ pub(super) fn after_setback(key: &VolumeKey, begun: Epoch) -> VolumeKey {
 }
 
 /// Tells metad the id of the key in the state directory, if that key is a later rotation than the one that metad knows.
-pub(super) async fn announce(
+pub(in crate::session) async fn announce(
     cluster: &dyn Cluster,
     lease: &HeldLease,
     dir: &StateDir,
@@ -135,7 +135,10 @@ async fn add_verifier(context: &TransferContext, epoch: Epoch) {
 /// Sends metad the secret with which the recovery kit opens the label of the cluster. The call is repeated until metad
 /// accepts it or `cancelled` is cancelled. Older versions of metad never accept it.
 /// The verifier of the key follows.
-pub(super) fn send_label_secret(context: &TransferContext, cancelled: &CancellationToken) {
+pub(in crate::session) fn send_label_secret(
+    context: &TransferContext,
+    cancelled: &CancellationToken,
+) {
     let (context, epoch) = (context.clone(), context.epoch.get());
     let sending = async move {
         let mut pauses = RETRY_PAUSES;
@@ -186,7 +189,7 @@ impl Session {
     }
 
     /// Makes the session read and write with this key.
-    pub(super) fn set_key(&self, key: &VolumeKey) {
+    pub(in crate::session) fn set_key(&self, key: &VolumeKey) {
         let key = after_setback(key, self.rollbacks.last_break());
         self.fetcher.set_key(key.clone());
         *self.context.key.lock() = key;
