@@ -17,6 +17,7 @@ followed=(
   kubernetes                # packaging/test/kubernetes
   network                   # nat.rs
   system-disk               # homes/rotting_disk.rs
+  stranded-data             # stranded_data.rs, homes/losing_side.rs, homes/released.rs
   replace-authority         # authority.rs
 )
 
@@ -114,9 +115,8 @@ page s3 'qsfs init' : 'qsfs key rotate' : '--state-dir /var/lib/qsfs-s3/photos' 
 # `packaging/test/homes` runs `init` and `join`.
 page cluster 'qsfs init' : 'qsfs join' : 'qsfs volume set' : \
   'qsfs client join' 'QSFS_CLUSTER=laptop.toml qsfs client join --name laptop'
-# `packaging/test/manual` replaces a lost machine, and `stranded_data.rs` exports and discards stranded data.
-page recovery 'qsfs --local-admin' : 'qsfs join' : 'qsfs cache export' : 'qsfs cache discard' : \
-  'qsfs mount' 'qsfs umount m/photos; qsfs mount'
+# `packaging/test/manual` replaces a lost machine.
+page recovery 'qsfs --local-admin' : 'qsfs join' : 'qsfs mount' 'qsfs umount m/photos; qsfs mount'
 page volumes 'qsfs volume rm' 'qsfs volume rename papers documents --apply; qsfs volume rm' \
   'locations home' 'locations loc1' ,parents ,loc2
 page access typed.txt photos.txt 'qsfs join' : 'qsfs certificate renew' : photos-new.kit photos-newer.kit kit-dd2e9516 laptop 'qsfs mount' 'qsfs umount m/photos; qsfs mount' \
