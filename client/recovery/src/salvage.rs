@@ -524,7 +524,8 @@ pub(crate) async fn choose<'a>(
             return Some(one);
         }
     }
-    // The damage may lie in this very extent. A random id proves as much as the checksum.
+    // No version has the checksum, perhaps because the extent itself is damaged. A damaged version is still the right
+    // one if the datafile has a random id, because no other datafile can have that id.
     usual.filter(|one| one.is_damaged() && is_unique(one.stripe.ids().datafile))
 }
 

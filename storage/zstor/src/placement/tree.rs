@@ -316,7 +316,8 @@ impl Tree {
                 backend.count < per_backend.min(backend.max)
             })
             .collect();
-        // A shard should exceed no share, and should go where a share is not reached yet.
+        // The capacity model gives each backend, node and location a minimum and a maximum of shards. Prefer a backend
+        // where one more shard exceeds no maximum, and among those a backend where a minimum is not reached yet.
         let fit = |backend: &BackendSlots| {
             let counts = [
                 backend.count,
