@@ -117,10 +117,23 @@ pub fn find(dir: &StateDir) -> Result<Option<StrandedData>, MountError> {
 }
 
 /// Moves the unpushed changes of an unmounted state directory aside, as its next mount does after a takeover.
-pub fn keep_aside(dir: &StateDir, epoch: Epoch, _lock: &StateLock) -> Result<(), MountError> {
+pub fn keep_aside(dir: &StateDir, epoch: Epoch, lock: &StateLock) -> Result<(), MountError> {
+    keep_aside_with(dir, epoch, &BTreeSet::new(), lock)
+}
+
+/// Like [`keep_aside`], and also moves these datafiles, which were pushed before the volume went back.
+#[doc(hidden)]
+pub fn keep_aside_with(
+    dir: &StateDir,
+    epoch: Epoch,
+    undone: &BTreeSet<DatafileId>,
+    _lock: &StateLock,
+) -> Result<(), MountError> {
     // Remove the namespace first, so that an interruption never leaves a namespace without its journals.
     Namespace::reset(&dir.names())?;
-    set_aside(&disk(), dir, &format!("epoch-{epoch}"), |_| false)?;
+    set_aside(&disk(), dir, &format!("epoch-{epoch}"), |name| {
+        undone.contains(&name.id)
+    })?;
     Ok(())
 }
 

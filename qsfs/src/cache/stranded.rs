@@ -224,12 +224,15 @@ async fn delete(
         return print("nothing to discard\n");
     }
     let notes = ExportNotes(state);
-    let is_exported = notes.covers_aside()?
-        && (!is_superseded || notes.covers(file.epoch(), &left_in_place(state, cluster).await?));
+    let in_place = match is_superseded {
+        true => left_in_place(state, cluster).await?,
+        false => BTreeSet::new(),
+    };
+    let is_exported = notes.covers_aside()? && notes.covers(file.epoch(), &in_place);
     let warning = arguments.check_export_of(state, is_exported)?;
     if apply {
         if let Some(lock) = unmounted.as_ref().filter(|_| is_superseded) {
-            stranded::keep_aside(state, file.epoch(), lock)?;
+            stranded::keep_aside_with(state, file.epoch(), &in_place, lock)?;
         }
         // These changes stay for now, and the export may have left them out too.
         let is_export_open = notes.has_begun() && (left_queue.is_some() || is_fenced(state).await);

@@ -96,3 +96,42 @@ impl ExportNotes<'_> {
         self.read(QUEUE) == queue_bytes(self.0).map(|bytes| bytes.to_string())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    #![expect(clippy::unwrap_used, reason = "tests")]
+
+    use super::*;
+    use crate::store::layout::DatafileName;
+    use crate::stranded::{find_kept_aside, note_exported};
+    use qsfs_zstor::id::Stream;
+
+    /// The note of an epoch also hid the journals that were found to be stranded after the export.
+    #[test]
+    fn a_note_covers_only_the_datafiles_that_the_export_has_seen() {
+        let temp = tempfile::tempdir().unwrap();
+        let dir = StateDir::new(temp.path());
+        let notes = ExportNotes(&dir);
+        let aside = dir.aside().join("epoch-7");
+        std::fs::create_dir_all(&aside).unwrap();
+        let strand = |id| {
+            let name = DatafileName {
+                id: DatafileId(id),
+                stream: Stream::Meta,
+                stage: Stage::Sealed,
+            };
+            std::fs::write(aside.join(name.file_name()), "").unwrap();
+        };
+        let is_reported = || find_kept_aside(&dir).unwrap().is_some();
+        strand(2);
+        assert!(is_reported() && !notes.has_begun());
+
+        // Version 0.10.0 has written such a note, perhaps after an incomplete export.
+        notes.write("epoch-7", "").unwrap();
+        assert!(is_reported() && notes.has_begun());
+        note_exported(&dir, Epoch(7)).unwrap();
+        assert!(!is_reported() && notes.covers_aside().unwrap());
+        strand(1);
+        assert!(is_reported() && !notes.covers_aside().unwrap());
+    }
+}

@@ -525,6 +525,10 @@ fn a_discard_spares_what_the_export_has_left_out_unless_the_owner_insists() {
     assert_has(&laptop.run(&listing).ok().stdout, &["photo-3", "photo-4"]);
     laptop.run(&format!("{discard} --accept-loss")).ok();
     assert!(!laptop.run(&listing).stdout.contains("photo-4"));
+    // The next mount would report a cached copy of the third photo as stranded again.
+    let left = fs::read_dir(laptop.state_dir().join("datafiles")).unwrap();
+    let left = Vec::from_iter(left.map(|entry| entry.unwrap().file_name()));
+    assert!(!format!("{left:?}").contains(".data."), "{left:?}");
 }
 
 /// The plan had no line `MISSING`, and afterwards both homes wrote.
