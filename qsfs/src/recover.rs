@@ -293,7 +293,7 @@ async fn make_plan(
         let may_be_hidden = plan.allow_for_hidden_pushes(
             (backends, &unread.all()),
             volume.policy,
-            state.offsite_within_ms(volume.id)? > 0,
+            state.offsite_extended_until_ms(volume.id)? > 0,
             &mut planned,
         );
         if !state.has_found_tail(volume.id)? {

@@ -42,7 +42,7 @@ fn can_work_alone(all: &[Backend], unread: &[&Backend], may_wait_at_home: bool) 
 
 impl RecoveryPlan {
     /// Counts it as a loss if the `unread` ones among `all` backends may have newer journals of a volume than the
-    /// others. Returns whether they may. `may_wait_at_home` says that the volume has `--offsite-within`.
+    /// others. Returns whether they may. `may_wait_at_home` says that the volume has ever had `--offsite-within`.
     #[doc(hidden)]
     pub fn allow_for_hidden_pushes(
         &mut self,
