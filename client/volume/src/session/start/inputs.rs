@@ -121,20 +121,8 @@ impl MountInputs {
             restart: Epoch(began_anew),
             has_other_holder: holder.is_some_and(|holder| !are_related(holder, parts.client)),
         };
-        let reason = facts.aside_reason();
-        tracing::debug!(?facts, ?reason, "decided whether local work is kept aside");
-        let mut recovered = recover_as(from.clone(), reason.is_some()).await?;
-        if recovered.opened.store.unpushed_bytes() > 0 {
-            let tail = TailReader::new(Arc::new(tail_link(parts, &backends)));
-            if tail.last_sequence(&view.tail.log).await > recovered.report.sequence {
-                tracing::warn!(
-                    "the state directory lacks changes that are in the tail; the mount continues from the tail"
-                );
-                recovered.opened.store.stop();
-                drop(recovered);
-                recovered = recover_as(from, true).await?;
-            }
-        }
+        let tail = TailReader::new(Arc::new(tail_link(parts, &backends)));
+        let recovered = recover_for(facts, from, tail, &view).await?;
         if let Some(name) = &parts.snapshot {
             view.tail.log.segments.clear();
             show_snapshot(&recovered.namespace, &volume, name)
@@ -216,6 +204,29 @@ impl MountInputs {
             recovered,
         })
     }
+}
+
+/// Recovers the state directory. Its unpushed work is kept aside if the facts say so, or if the tail reaches further.
+async fn recover_for(
+    facts: StartFacts,
+    from: RecoverFrom,
+    tail: TailReader,
+    view: &VolumeView,
+) -> Result<Recovered, MountError> {
+    let reason = facts.aside_reason();
+    tracing::debug!(?facts, ?reason, "decided whether local work is kept aside");
+    let recovered = recover_as(from.clone(), reason.is_some()).await?;
+    if recovered.opened.store.unpushed_bytes() == 0
+        || tail.last_sequence(&view.tail.log).await <= recovered.report.sequence
+    {
+        return Ok(recovered);
+    }
+    tracing::warn!(
+        "the state directory lacks changes that are in the tail; the mount continues from the tail"
+    );
+    recovered.opened.store.stop();
+    drop(recovered);
+    recover_as(from, true).await
 }
 
 /// Returns whether a rollback has abandoned what the state directory has. Fails if the lease, the view or the check of
