@@ -100,29 +100,7 @@ pub(crate) async fn run(
             "a discard will not check what this export leaves out: {error}"
         ));
     }
-    let mut found = Vec::new();
-    for kept in kept {
-        let scratch = private_scratch()?;
-        let lost = if kept.aside { &BTreeSet::new() } else { &lost };
-        let datafiles = &unpushed_in(&kept.dir)? | lost;
-        let names = scratch.path();
-        let load = || {
-            anyhow::Ok(Unpushed::load_with_lost(
-                &media,
-                &state,
-                (kept, lost),
-                names,
-            )?)
-        };
-        found.push(EpochExport {
-            unpushed: tokio::task::block_in_place(load)?,
-            journal: None,
-            fork: None,
-            datafiles,
-            exported: None,
-            _scratch: scratch,
-        });
-    }
+    let found = tokio::task::block_in_place(|| load_local(&media, &state, kept, &lost))?;
     // Skip a mount that had nothing unpushed when it was killed.
     let (unchanged, found): (Vec<_>, Vec<_>) = found.into_iter().partition(|found| {
         let unpushed = &found.unpushed;
@@ -208,6 +186,29 @@ async fn run_with_kit(
         )?,
     }
     findings(&found)
+}
+
+/// `lost` are the pushed datafiles in the cache that the volume lacks. Blocking.
+fn load_local(
+    media: &Arc<dyn Media>,
+    state: &StateDir,
+    kept: Vec<UnpushedEpoch>,
+    lost: &BTreeSet<DatafileId>,
+) -> anyhow::Result<Vec<EpochExport>> {
+    let mut found = Vec::new();
+    for kept in kept {
+        let scratch = private_scratch()?;
+        let lost = if kept.aside { &BTreeSet::new() } else { lost };
+        found.push(EpochExport {
+            datafiles: &unpushed_in(&kept.dir)? | lost,
+            unpushed: Unpushed::load_with_lost(media, state, (kept, lost), scratch.path())?,
+            journal: None,
+            fork: None,
+            exported: None,
+            _scratch: scratch,
+        });
+    }
+    Ok(found)
 }
 
 async fn load_pushed(
