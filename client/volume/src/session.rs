@@ -436,6 +436,10 @@ impl Session {
     /// If the cluster has started again from an older state, the volume may also lack what this writer has pushed.
     /// Those datafiles must count as not pushed before they are set aside, or an export would leave their files out.
     async fn take_back_unknown(&self) -> Result<(), MountError> {
+        let undone = Vec::from_iter(self.stranded.undone());
+        if !undone.is_empty() {
+            tokio::task::block_in_place(|| self.local().mark_unpushed(&undone))?;
+        }
         let cluster = self.context.cluster.as_ref();
         if cluster.began_anew() <= self.client_file.lock().began_anew() {
             return Ok(());

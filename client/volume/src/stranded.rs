@@ -38,9 +38,13 @@ fn unpushed_of(dir: &StateDir, epoch: Epoch) -> Result<BTreeSet<DatafileId>, Mou
     unpushed_in(&kept.map_or_else(|| dir.datafiles(), |kept| kept.dir))
 }
 
-/// Whether the changes that are still in place were exported.
-pub(crate) fn is_exported_in_place(dir: &StateDir, epoch: Epoch) -> Result<bool, MountError> {
-    Ok(ExportNotes(dir).covers(epoch, &unpushed_in(&dir.datafiles())?))
+/// Whether the changes that are still in place were exported, including those of the `undone` pushes.
+pub(crate) fn is_exported_in_place(
+    dir: &StateDir,
+    epoch: Epoch,
+    undone: &BTreeSet<DatafileId>,
+) -> Result<bool, MountError> {
+    Ok(ExportNotes(dir).covers(epoch, &(undone | &unpushed_in(&dir.datafiles())?)))
 }
 
 pub(crate) fn describe(dir: &StateDir, epoch: Epoch, kept_aside: bool) -> StrandedData {
@@ -108,7 +112,7 @@ pub fn find(dir: &StateDir) -> Result<Option<StrandedData>, MountError> {
         Some(file)
             if aside.is_none()
                 && has_unpushed(dir)?
-                && !is_exported_in_place(dir, file.epoch())? =>
+                && !is_exported_in_place(dir, file.epoch(), &BTreeSet::new())? =>
         {
             Some(describe(dir, file.epoch(), false))
         }

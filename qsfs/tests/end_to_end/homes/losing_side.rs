@@ -488,6 +488,10 @@ fn a_writer_that_outlives_the_disks_of_its_pushes_reports_and_exports_them() {
     let Some(site) = Site::new() else { return };
     let [par, mut laptop] = laptop_after_a_fire(&site, false, |_| ());
     wait_for_stranded_data(&par, true);
+    // An export reads these files without a lock, so the running mount must not rename them.
+    let local = fs::read_dir(laptop.state_dir().join("datafiles")).unwrap();
+    let local = Vec::from_iter(local.map(|entry| entry.unwrap().file_name()));
+    assert!(!format!("{local:?}").contains(".sealed"), "{local:?}");
     let state = format!("--state-dir {}", laptop.state_dir().display());
     laptop
         .run(&format!("cache export {state} --to @/rescued"))

@@ -15,7 +15,8 @@ use qsfs_proto::api::{MetadError, StrandedData};
 use qsfs_proto::clock::now_ms;
 use qsfs_proto::ticks::{next_idle_tick, next_tick};
 use qsfs_shared::SharedMount;
-use qsfs_zstor::id::ClientId;
+use qsfs_zstor::id::{ClientId, DatafileId};
+use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
@@ -50,6 +51,9 @@ pub(in crate::session) struct StrandedReporter {
     awaits_term: AtomicBool,
     /// Held while copies are deleted.
     removing: parking_lot::Mutex<()>,
+    /// The pushes that the volume has gone back behind. Their files keep their names until the mount ends, because an
+    /// export may be reading them.
+    undone: parking_lot::Mutex<BTreeSet<DatafileId>>,
     /// Set if this is a shared mount, which may have a queue of write-behind.
     pub(in crate::session) shared: OnceLock<Weak<SharedMount>>,
 }
@@ -75,6 +79,7 @@ impl StrandedReporter {
             begun: Instant::now(),
             awaits_term: awaits_term.into(),
             removing: parking_lot::Mutex::default(),
+            undone: parking_lot::Mutex::default(),
             shared: OnceLock::new(),
         })
     }
@@ -109,7 +114,7 @@ impl StrandedReporter {
         loop {
             let start = Some(self.context.cluster.began_anew());
             if self.mount.store.fenced().is_some() && compared_start != start {
-                match self.take_back_undone().await {
+                match self.find_undone().await {
                     Ok(()) => compared_start = start,
                     Err(error) => tracing::debug!(%error, "cannot look for undone pushes yet"),
                 }
@@ -126,15 +131,18 @@ impl StrandedReporter {
     }
 
     /// A fenced writer may run on for days. If the volume has gone back, what this writer has pushed is stranded too.
-    async fn take_back_undone(&self) -> Result<(), MountError> {
+    async fn find_undone(&self) -> Result<(), MountError> {
         let store = &self.mount.store;
         let cluster = self.context.cluster.as_ref();
         let undone =
             undone_pushes(cluster, store.media(), store.dir(), self.context.volume).await?;
-        if !undone.is_empty() {
-            block_in_place(|| store.mark_unpushed(&Vec::from_iter(undone)))?;
-        }
+        *self.undone.lock() = undone;
         Ok(())
+    }
+
+    /// Returns the datafiles that this fenced writer has pushed, and that the volume is known to lack.
+    pub(in crate::session) fn undone(&self) -> BTreeSet<DatafileId> {
+        self.undone.lock().clone()
     }
 
     /// Whether this is an unshared writer that has pushed everything and reported nothing.
@@ -214,12 +222,13 @@ impl StrandedReporter {
         if aside.is_none() && is_queue_behind {
             return Ok(Reported::Known(Some(stranded::queued::describe_queue(dir))));
         }
-        if aside.is_some() || store.unpushed_journals().is_empty() {
+        let undone = self.undone();
+        if aside.is_some() || (store.unpushed_journals().is_empty() && undone.is_empty()) {
             return Ok(Reported::Known(aside));
         }
         Ok(if store.fenced().is_some() {
             Reported::Known(
-                (!is_exported_in_place(dir, epoch)?).then(|| describe(dir, epoch, true)),
+                (!is_exported_in_place(dir, epoch, &undone)?).then(|| describe(dir, epoch, true)),
             )
         } else if self.mount.pusher().is_some() {
             // The first round of the tail carries the changes of earlier epochs, which were answered.
