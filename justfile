@@ -107,6 +107,10 @@ soak MINUTES="10":
 sim SEED="1" *ARGS:
     cargo run --quiet --package qsfs-jepsen-tests --bin qsfs-sim -- {{SEED}} {{ARGS}}
 
+# Simulate a household that runs PROGRAM, such as `just household target/debug/qsfs --seed 7 --verbose`; needs root
+household PROGRAM *ARGS:
+    cargo run --quiet --package qsfs-household -- {{PROGRAM}} {{ARGS}}
+
 # Build the program, the Debian package and the container image for amd64 and arm64; --help lists ARGS
 dist *ARGS:
     packaging/build {{ARGS}}

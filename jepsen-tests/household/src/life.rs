@@ -1,0 +1,218 @@
+//! Draws the life of a household from its seed.
+//!
+//! A life consists of episodes. In each, machines and lines fail and return while the work goes on, and at most one
+//! machine loses disks. Then the owner puts everything in order, and may change the household.
+
+use crate::household::{DAY, HOUR, MINUTE, Name, SECOND};
+use crate::owner::{Disks, LAPTOP, Owner, PHOTOS};
+use crate::violation::Verdict;
+use rand::Rng as _;
+use rand::seq::IndexedRandom as _;
+use std::time::Duration;
+
+/// A volume holds about this many photos, because the owner deletes some.
+const PHOTOS_KEPT: usize = 30;
+
+#[derive(Debug, Clone, Copy)]
+enum Event {
+    Work,
+    Wait,
+    Idle,
+    PowerCut,
+    ShutDown,
+    SwitchOn,
+    CutLine,
+    MendLine,
+    TakeOver,
+    TakeImage,
+    Loss,
+    CheckPromises,
+}
+
+/// The events of an episode, with their weights.
+const EVENTS: [(Event, u32); 12] = [
+    (Event::Work, 10),
+    (Event::Wait, 4),
+    (Event::Idle, 1),
+    (Event::PowerCut, 2),
+    (Event::ShutDown, 2),
+    (Event::SwitchOn, 3),
+    (Event::CutLine, 2),
+    (Event::MendLine, 1),
+    (Event::TakeOver, 2),
+    (Event::TakeImage, 1),
+    (Event::Loss, 2),
+    (Event::CheckPromises, 2),
+];
+
+struct RandomLife<'a> {
+    owner: &'a mut Owner,
+    has_retention: bool,
+    /// Whether disks were lost in this episode.
+    has_lost: bool,
+}
+
+/// Sets up a household, and lives through so many episodes.
+pub(crate) fn live(owner: &mut Owner, episodes: u32) -> Verdict {
+    let has_retention = owner.random.random_bool(0.4);
+    let mut life = RandomLife {
+        owner,
+        has_retention,
+        has_lost: false,
+    };
+    life.begin()?;
+    for _ in 0..episodes {
+        life.has_lost = false;
+        for _ in 0..life.owner.random.random_range(8..24) {
+            let (event, _) = *EVENTS
+                .choose_weighted(&mut life.owner.random, |(_, weight)| *weight)
+                .expect("there are weights");
+            life.cause(event)?;
+        }
+        life.owner.settle()?;
+        life.change_household()?;
+    }
+    Ok(())
+}
+
+impl RandomLife<'_> {
+    fn chance(&mut self, probability: f64) -> bool {
+        self.owner.random.random_bool(probability)
+    }
+
+    fn any<T: Copy>(&mut self, choices: &[T]) -> Option<T> {
+        choices.choose(&mut self.owner.random).copied()
+    }
+
+    fn time(&mut self, choices: &[Duration]) -> Duration {
+        self.any(choices).expect("there are times")
+    }
+
+    fn begin(&mut self) -> Verdict {
+        self.owner.writes_on_laptop = self.chance(0.2);
+        self.owner.begin(
+            "",
+            if self.has_retention {
+                "--retain 30d"
+            } else {
+                ""
+            },
+        )?;
+        self.work();
+        for _ in 1..self.any(&[1, 2, 2, 2, 2, 3]).unwrap_or(2) {
+            self.owner.add_home("")?;
+        }
+        if self.owner.writes_on_laptop || self.chance(0.1) {
+            self.owner.add_laptop()?;
+        }
+        self.owner.settle()?;
+        if self.owner.servers.len() > 1 && self.chance(0.25) {
+            self.owner.household.must(
+                self.owner.main,
+                &format!("volume set {PHOTOS} --offsite-within 3d"),
+            )?;
+        }
+        Ok(())
+    }
+
+    fn cause(&mut self, event: Event) -> Verdict {
+        let machines = self.owner.machines();
+        let (on, off): (Vec<Name>, Vec<Name>) = machines
+            .iter()
+            .partition(|name| self.owner.household.is_on(name));
+        let [any, any_on, any_off] = [&machines, &on, &off].map(|names| self.any(names));
+        match event {
+            Event::Work => self.work(),
+            Event::Wait => {
+                let time = self.time(&[SECOND / 5, SECOND, 5 * SECOND, 20 * SECOND, 70 * SECOND]);
+                self.owner.household.wait(time);
+            }
+            Event::Idle => {
+                let time = self.time(&[20 * MINUTE, 3 * HOUR, DAY, 4 * DAY, 10 * DAY]);
+                self.owner.household.skip(time);
+            }
+            Event::PowerCut => any_on
+                .into_iter()
+                .for_each(|name| self.owner.cut_power(name)),
+            Event::ShutDown => any_on.map_or(Ok(()), |name| self.owner.shut_down(name))?,
+            Event::SwitchOn => any_off
+                .into_iter()
+                .for_each(|name| self.owner.switch_on(name)),
+            Event::CutLine => any
+                .into_iter()
+                .for_each(|name| self.owner.set_line(name, false)),
+            Event::MendLine => machines
+                .into_iter()
+                .for_each(|name| self.owner.set_line(name, true)),
+            Event::TakeOver => {
+                if let Some(name) = any_on.filter(|name| ![self.owner.main, LAPTOP].contains(name))
+                {
+                    self.owner.take_over(name, "");
+                }
+            }
+            Event::TakeImage => any_on
+                .into_iter()
+                .for_each(|name| self.owner.take_image(name)),
+            Event::Loss => any.into_iter().for_each(|name| self.lose(name)),
+            Event::CheckPromises => self.owner.judge_promises()?,
+        }
+        Ok(())
+    }
+
+    /// Writes and removes photos wherever that is possible, and may push them.
+    fn work(&mut self) {
+        let volume = self.any(&self.owner.volumes.clone()).unwrap_or(PHOTOS);
+        for writer in self.owner.writers(volume) {
+            let count = self.owner.random.random_range(1..4);
+            let bytes = self.any(&[300, 20_000, 200_000, 1_500_000]).unwrap_or(0);
+            self.owner.write(writer, volume, count, bytes);
+            let photos = self.owner.photos(volume);
+            if photos.len() > PHOTOS_KEPT || self.chance(0.3) {
+                self.any(&photos.iter().collect::<Vec<_>>())
+                    .into_iter()
+                    .for_each(|name| self.owner.remove(writer, name));
+            }
+            if self.chance(0.5) {
+                self.owner.push(writer, volume, true);
+            }
+        }
+    }
+
+    /// Lets a machine lose disks, but no more than the policy allows.
+    fn lose(&mut self, name: Name) {
+        if std::mem::replace(&mut self.has_lost, true) {
+            return;
+        }
+        let disk = Disks::Data(self.owner.random.random_range(0..2));
+        let choices = match self.owner.servers.len() {
+            _ if name == LAPTOP => &[Disks::System][..],
+            1 => &[Disks::System, disk],
+            _ => &[Disks::System, disk, Disks::All],
+        };
+        let which = self.any(choices).unwrap_or(Disks::System);
+        if self.owner.has_image(name) && self.chance(0.7) {
+            self.owner.restore_image(name, which);
+        } else {
+            self.owner.destroy(name, which);
+        }
+    }
+
+    /// Makes one of the changes that an owner makes only while all is well.
+    fn change_household(&mut self) -> Verdict {
+        match self.owner.random.random_range(0..8) {
+            0 if self.owner.servers.len() < 3 => self.owner.add_home("")?,
+            1 if self.owner.volumes.len() == 1 => self.owner.add_volume()?,
+            2 => self.owner.rotate_key()?,
+            3 if self.has_retention => self.owner.roll_back()?,
+            4 | 5 => {
+                self.owner
+                    .machines()
+                    .into_iter()
+                    .for_each(|name| self.owner.take_image(name));
+                return Ok(());
+            }
+            _ => return Ok(()),
+        }
+        self.owner.settle()
+    }
+}

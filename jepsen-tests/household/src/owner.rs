@@ -1,0 +1,459 @@
+//! The owner of a household: what they set up, and their daily work.
+//!
+//! [`accidents`] happen to their machines, [`advice`] is how they get back to "ok", and the [`judge`] compares what
+//! they can read with their album.
+
+mod accidents;
+mod advice;
+mod judge;
+
+pub(crate) use accidents::Disks;
+pub(crate) use judge::Without;
+
+use crate::album::{Album, Safety};
+use crate::household::{Household, MINUTE, Name, SECOND};
+use crate::kernel::Line;
+use crate::status::{Status, commands_in};
+use crate::violation::{Verdict, Violation};
+use rand::rngs::StdRng;
+use rand::seq::IndexedRandom as _;
+use rand::{Rng as _, SeedableRng as _};
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+/// The servers and their locations, in the order in which they are bought.
+const SERVERS: [(Name, Name); 3] = [(NAS, "home"), (MINI, "parents"), (TOWER, "office")];
+pub(crate) const NAS: Name = "nas";
+pub(crate) const MINI: Name = "mini";
+pub(crate) const TOWER: Name = "tower";
+/// It has no disks, and is elsewhere than any server.
+pub(crate) const LAPTOP: Name = "laptop";
+/// The first volume.
+pub(crate) const PHOTOS: Name = "photos";
+/// A second volume.
+pub(crate) const PAPERS: Name = "papers";
+
+/// Somebody who keeps their files in a household.
+pub struct Owner {
+    pub(crate) household: Household,
+    pub(crate) random: StdRng,
+    album: Album,
+    pub(crate) servers: Vec<Name>,
+    pub(crate) volumes: Vec<Name>,
+    /// The newest recovery kit of each volume.
+    kits: BTreeMap<Name, String>,
+    /// Whether the first server only reads the first volume. That must be chosen before it is set up.
+    pub(crate) writes_on_laptop: bool,
+    /// What each disk of a server may hold, in the form `=SIZE`.
+    disk_limits: BTreeMap<Name, &'static str>,
+    /// The server at which the owner has last taken over.
+    pub(crate) main: Name,
+    images: BTreeMap<Name, accidents::Image>,
+    /// The machines that wait for a new installation, and the backends that will not return.
+    pub(crate) blank: BTreeSet<Name>,
+    dead_backends: BTreeSet<u64>,
+    /// The dead backends whose successor is mounted but not attached, with their machines and mount points.
+    replaced_disks: Vec<(u64, Name, String)>,
+    /// Whether the owner gives a new home a copy of everything, as the status advises.
+    pub(crate) takes_advised_policy: bool,
+    /// Whether the disks may hold two histories, or the cluster may not know of a loss yet.
+    is_in_doubt: bool,
+    /// How many photos the owner has had to copy back into a volume.
+    pub(crate) rescues: usize,
+}
+
+pub(crate) fn mount_point(volume: Name) -> String {
+    format!("/mnt/{volume}")
+}
+
+impl Owner {
+    /// An owner who has no machine yet.
+    pub(crate) fn new(household: Household) -> Self {
+        Self {
+            // The kernel draws from the seed itself.
+            random: StdRng::seed_from_u64(!household.seed()),
+            household,
+            album: Album::default(),
+            servers: Vec::new(),
+            volumes: vec![PHOTOS],
+            kits: BTreeMap::from([(PHOTOS, "photos.kit".to_owned())]),
+            writes_on_laptop: false,
+            disk_limits: BTreeMap::new(),
+            main: NAS,
+            images: BTreeMap::new(),
+            blank: BTreeSet::new(),
+            dead_backends: BTreeSet::new(),
+            replaced_disks: Vec::new(),
+            takes_advised_policy: true,
+            is_in_doubt: false,
+            rescues: 0,
+        }
+    }
+
+    /// The servers, and the laptop if there is one.
+    pub(crate) fn machines(&self) -> Vec<Name> {
+        let laptop = self
+            .household
+            .machines
+            .contains_key(LAPTOP)
+            .then_some(LAPTOP);
+        self.servers.iter().copied().chain(laptop).collect()
+    }
+
+    pub(crate) fn running_servers(&self) -> Vec<Name> {
+        self.servers
+            .iter()
+            .copied()
+            .filter(|name| self.household.is_on(name))
+            .collect()
+    }
+
+    fn add_machine(&mut self, name: Name, location: Name) {
+        let line = Line {
+            home: u8::try_from(self.household.machines.len()).expect("there are few machines"),
+            is_up: true,
+            up_mbit: *[5, 20, 100]
+                .choose(&mut self.random)
+                .expect("there are rates"),
+            delay: Duration::from_millis(self.random.random_range(2..40)),
+        };
+        self.household.add_machine(name, location, line);
+    }
+
+    /// The options of `qsfs init` and `qsfs join` for a server.
+    pub(crate) fn server_options(&self, name: Name) -> String {
+        let machine = &self.household.machines[name];
+        let limit = self.disk_limits.get(name).unwrap_or(&"");
+        let disks = machine
+            .hardware
+            .disks
+            .iter()
+            .map(|(_, at)| format!("--disk {at}{limit}"));
+        let disks = disks.collect::<Vec<_>>().join(" ");
+        let address = self.household.address(name);
+        let mode = if self.writes_on_laptop && name == NAS {
+            "--mount-as reader"
+        } else {
+            ""
+        };
+        format!(
+            "--location {} {disks} --listen {address} --kit {} {mode}",
+            machine.location, self.kits[PHOTOS]
+        )
+    }
+
+    /// Buys the next server, with two disks that may each hold `limit`, such as `=48MiB`.
+    fn buy_server(&mut self, limit: &'static str) -> Name {
+        let (name, location) = SERVERS[self.servers.len()];
+        self.add_machine(name, location);
+        for _ in 0..2 {
+            self.mount_new_disk(name);
+        }
+        self.disk_limits.insert(name, limit);
+        self.servers.push(name);
+        name
+    }
+
+    /// Puts a blank disk into a machine that is off, and returns its mount point.
+    fn mount_new_disk(&mut self, name: Name) -> String {
+        let disk = self.household.new_disk();
+        let disks = &mut self.household.machine(name).hardware.disks;
+        let at = format!("/disks/{}", disks.len() + 1);
+        disks.push((disk, at.clone()));
+        at
+    }
+
+    /// Sets up the first home, whose disks may each hold `limit`, with further options of `qsfs init`.
+    pub(crate) fn begin(&mut self, limit: &'static str, options: &str) -> Verdict {
+        self.buy_server(limit);
+        let line = format!(
+            "init --volume {PHOTOS} {} {options}",
+            self.server_options(NAS)
+        );
+        self.household.set_up(NAS, &line)
+    }
+
+    /// Sets up the laptop. It writes if the first server only reads.
+    pub(crate) fn add_laptop(&mut self) -> Verdict {
+        let mode = if self.writes_on_laptop {
+            "writer"
+        } else {
+            "reader"
+        };
+        self.add_machine(LAPTOP, "away");
+        // Kits list the metadata nodes, so it takes a new one.
+        self.write_kit(PHOTOS)?;
+        self.household.set_up(
+            LAPTOP,
+            &format!("join --kit {} --mount-as {mode}", self.kits[PHOTOS]),
+        )
+    }
+
+    /// Replaces the kit of a volume by one that has the addresses of all homes.
+    fn write_kit(&mut self, volume: Name) -> Verdict {
+        let new = self.next_kit_name(volume);
+        self.household.must(
+            self.main,
+            &format!(
+                "key export-kit {volume} --from {} --kit {new}",
+                self.kits[volume]
+            ),
+        )?;
+        self.kits.insert(volume, new);
+        Ok(())
+    }
+
+    fn next_kit_name(&self, volume: Name) -> String {
+        let kits = std::fs::read_dir(self.household.kernel.shared_dir()).expect("listing the kits");
+        format!("{volume}-{}.kit", kits.count())
+    }
+
+    /// Sets up the next home, whose disks may each hold `limit`.
+    pub(crate) fn add_home(&mut self, limit: &'static str) -> Verdict {
+        let name = self.buy_server(limit);
+        self.join(name)
+    }
+
+    /// Joins a server whose system disk is blank.
+    fn join(&mut self, name: Name) -> Verdict {
+        let token = self.household.must(
+            self.main,
+            "--local-admin token create --role metad --ttl 1d",
+        )?;
+        let line = format!("join {} {}", token.trim(), self.server_options(name));
+        self.household.set_up(name, &line)?;
+        self.mount_further_volumes(name);
+        Ok(())
+    }
+
+    /// Waits until the status on a machine has a finding, and returns its text.
+    pub(crate) fn wait_for_finding(&mut self, machine: Name, name: &str) -> Verdict<String> {
+        let mut text = None;
+        self.household.wait_for(
+            5 * MINUTE,
+            &format!("the finding {name} on {machine}"),
+            |household| {
+                let mut findings = household
+                    .status(machine)
+                    .into_iter()
+                    .flat_map(|status| status.findings);
+                text = findings
+                    .find(|finding| finding.name == name)
+                    .map(|finding| finding.text);
+                text.is_some()
+            },
+        )?;
+        let text = text.unwrap_or_default();
+        self.household
+            .note(format_args!("{machine} reports {name}: {text}"));
+        Ok(text)
+    }
+
+    /// Runs the commands with which the status advises a safer policy, and returns whether there were any.
+    fn take_advised_policies(&mut self, status: &Status) -> Verdict<bool> {
+        let advised = status
+            .volumes
+            .iter()
+            .filter_map(|volume| commands_in(&volume.advice).next());
+        let lines: Vec<&str> = advised
+            .filter(|line| self.takes_advised_policy && line.contains("volume set"))
+            .collect();
+        for line in &lines {
+            self.household.must(self.main, line)?;
+        }
+        Ok(!lines.is_empty())
+    }
+
+    /// Creates the second volume, and mounts it at every home.
+    pub(crate) fn add_volume(&mut self) -> Verdict {
+        self.household
+            .must(self.main, &format!("volume create {PAPERS}"))?;
+        self.volumes.push(PAPERS);
+        self.kits.insert(PAPERS, format!("{PAPERS}.kit"));
+        for name in self.servers.clone() {
+            self.mount_further_volumes(name);
+        }
+        Ok(())
+    }
+
+    fn mount_further_volumes(&mut self, name: Name) {
+        for &volume in &self.volumes[1..] {
+            let (at, location) = (mount_point(volume), self.household.machines[name].location);
+            std::fs::create_dir_all(self.household.path(name, &at))
+                .expect("creating a mount point");
+            let line = format!(
+                "mount {volume} {at} --foreground --home {location} --kit {}",
+                self.kits[volume]
+            );
+            self.household.machine(name).services.push(line.clone());
+            self.household.start(name, &line);
+        }
+    }
+
+    /// The machines on which a volume can be written now. There are two while both homes go on.
+    pub(crate) fn writers(&self, volume: Name) -> Vec<Name> {
+        let mut machines = self.machines();
+        machines.retain(|name| self.household.is_writable(name, &mount_point(volume)));
+        machines
+    }
+
+    /// Waits until a volume can be written, and returns where.
+    pub(crate) fn writer(&mut self, volume: Name) -> Verdict<Name> {
+        for _ in 0..300 {
+            if let [writer] = self.writers(volume)[..] {
+                return Ok(writer);
+            }
+            self.household.wait(SECOND);
+        }
+        Err(Violation::Overdue(format!(
+            "one writer of {volume}; there are {:?}",
+            self.writers(volume)
+        )))
+    }
+
+    /// Writes new photos on a machine, until one fails. Returns the names of those that were confirmed.
+    pub(crate) fn write(
+        &mut self,
+        machine: Name,
+        volume: Name,
+        count: usize,
+        bytes: usize,
+    ) -> Vec<String> {
+        let mut names = Vec::new();
+        for _ in 0..count {
+            let name = self.album.add(volume, bytes);
+            if !self.store(machine, &name) {
+                break;
+            }
+            names.push(name);
+        }
+        self.household.note(format_args!(
+            "{machine} writes {names:?} of {bytes} bytes to {volume}"
+        ));
+        names
+    }
+
+    /// Writes a photo of the album to its volume, and returns whether `fsync` has confirmed it.
+    fn store(&mut self, machine: Name, name: &str) -> bool {
+        let (content, at) = (
+            self.album.content(name),
+            mount_point(self.album.photo(name).volume),
+        );
+        let files = self.household.files(machine, &at);
+        let stored = files.map_or(Err(nix::errno::Errno::ENOTCONN), |mut files| {
+            files.create(name, &content)
+        });
+        match stored {
+            Ok(()) => {
+                let photo = self.album.photo(name);
+                (photo.writer, photo.safety, photo.pushed) = (Some(machine), Safety::Synced, None);
+            }
+            Err(errno) => self
+                .household
+                .note(format_args!("{machine} cannot write {name}: {errno}")),
+        }
+        stored.is_ok()
+    }
+
+    /// Removes a photo on a machine. It may come back if the volume goes back.
+    pub(crate) fn remove(&mut self, machine: Name, name: &str) {
+        let photo = self.album.photo(name);
+        photo.safety = Safety::Excused;
+        let at = mount_point(photo.volume);
+        let removed = self
+            .household
+            .files(machine, &at)
+            .map(|mut files| files.remove(name));
+        self.household
+            .note(format_args!("{machine} removes {name}: {removed:?}"));
+    }
+
+    /// The photos that must be in a volume.
+    pub(crate) fn photos(&self, volume: Name) -> Vec<String> {
+        self.album.names(volume, |_| true)
+    }
+
+    /// Runs `qsfs sync` on a machine, and returns whether it has succeeded.
+    pub(crate) fn push(&mut self, machine: Name, volume: Name, allows_degraded: bool) -> bool {
+        let at = mount_point(volume);
+        let names = self
+            .household
+            .files(machine, &at)
+            .and_then(|mut files| files.names().ok());
+        let (option, safety) = if allows_degraded {
+            ("--allow-degraded", Safety::Pushed)
+        } else {
+            ("", Safety::Protected)
+        };
+        let is_pushed = self
+            .household
+            .run(machine, &format!("sync {at} {option}"))
+            .is_ok();
+        if is_pushed {
+            self.album.confirm(
+                &names.unwrap_or_default(),
+                safety,
+                self.household.kernel.wall_time(),
+            );
+        }
+        is_pushed
+    }
+
+    /// Makes a server the main home, with further options of `qsfs takeover`. That can be refused.
+    pub(crate) fn take_over(&mut self, name: Name, options: &str) -> bool {
+        let output = self
+            .household
+            .run(name, &format!("takeover --apply {options}"));
+        self.is_in_doubt = true;
+        // The command can fail after it has taken over, while it waits for the mount.
+        let has_taken_over = output.stdout.lines().any(|line| line == "done");
+        if output.is_ok() || has_taken_over {
+            self.main = name;
+        }
+        output.is_ok()
+    }
+
+    /// Gives the first volume a new key, and brings the new kit to every machine.
+    pub(crate) fn rotate_key(&mut self) -> Verdict {
+        let (writer, new) = (self.writer(PHOTOS)?, self.next_kit_name(PHOTOS));
+        self.household.must(
+            writer,
+            &format!("key rotate {} --new-kit {new} --apply", mount_point(PHOTOS)),
+        )?;
+        self.kits.insert(PHOTOS, new.clone());
+        for name in self.machines().into_iter().filter(|name| *name != writer) {
+            let line = &self.household.machines[name].services[0];
+            let old = line
+                .split(' ')
+                .find(|word| word.ends_with(".kit"))
+                .expect("the set-up names a kit");
+            self.household.set_up(name, &line.replace(old, &new))?;
+            if name != LAPTOP {
+                self.mount_further_volumes(name);
+            }
+        }
+        Ok(())
+    }
+
+    /// Removes all photos, as ransomware would, and rolls the volume back. It must have a retention.
+    pub(crate) fn roll_back(&mut self) -> Verdict {
+        self.household.wait(2 * SECOND);
+        let before = humantime::format_rfc3339_seconds(self.household.kernel.wall_time());
+        // The cluster retains at most one state in a while.
+        self.household.skip(60 * MINUTE);
+        let writer = self.writer(PHOTOS)?;
+        for name in self.photos(PHOTOS) {
+            let files = self.household.files(writer, &mount_point(PHOTOS));
+            files.map(|mut files| files.remove(&name));
+        }
+        self.household
+            .note(format_args!("ransomware on {writer} removes all photos"));
+        self.push(writer, PHOTOS, true);
+        self.household.shut_down(writer)?;
+        if writer != LAPTOP {
+            self.household.power_on(writer);
+        }
+        let line = format!("--local-admin volume rollback {PHOTOS} {before} --takeover --apply");
+        self.household.must(self.main, &line).map(drop)
+    }
+}

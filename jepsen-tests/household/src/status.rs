@@ -1,0 +1,114 @@
+//! The fields of `qsfs status --json` that the owner looks at.
+//!
+//! They are not taken from the product's own types, because the program may be a former release.
+
+use serde::Deserialize;
+
+#[derive(Debug, Deserialize)]
+pub(crate) struct Status {
+    pub(crate) verdict: Severity,
+    pub(crate) findings: Vec<Finding>,
+    pub(crate) volumes: Vec<VolumeStatus>,
+    pub(crate) backends: Vec<BackendStatus>,
+    pub(crate) quorum: QuorumStatus,
+    pub(crate) resilver: ResilverStatus,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Severity {
+    Ok,
+    #[serde(other)]
+    Worse,
+}
+
+#[derive(Debug, Deserialize)]
+pub(crate) struct Finding {
+    pub(crate) name: String,
+    pub(crate) subject: String,
+    pub(crate) text: String,
+}
+
+#[derive(Debug, Deserialize)]
+pub(crate) struct VolumeStatus {
+    pub(crate) name: String,
+    pub(crate) writer: Option<String>,
+    pub(crate) survives: String,
+    pub(crate) advice: String,
+    pub(crate) below_policy: u64,
+    pub(crate) to_reencode: u64,
+    pub(crate) loss_budget: LossBudget,
+    pub(crate) safe_state: Option<SafeState>,
+    pub(crate) set_aside: Option<SetAside>,
+}
+
+#[derive(Debug, Deserialize)]
+pub(crate) struct LossBudget {
+    pub(crate) locations: u32,
+    pub(crate) backends: u32,
+}
+
+#[derive(Debug, Deserialize)]
+pub(crate) struct SafeState {
+    pub(crate) time_ms: Option<u64>,
+}
+
+#[derive(Debug, Deserialize)]
+pub(crate) struct SetAside {
+    pub(crate) state: u64,
+}
+
+#[derive(Debug, Deserialize)]
+pub(crate) struct BackendStatus {
+    pub(crate) id: u64,
+    pub(crate) node: String,
+    pub(crate) state: BackendState,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum BackendState {
+    Up,
+    Retired,
+    #[serde(other)]
+    Other,
+}
+
+#[derive(Debug, Deserialize)]
+pub(crate) struct QuorumStatus {
+    pub(crate) leader: String,
+}
+
+#[derive(Debug, Deserialize)]
+pub(crate) struct ResilverStatus {
+    pub(crate) pending_shards: u64,
+}
+
+impl Status {
+    /// Whether it says "ok", and no repair is left.
+    pub(crate) fn is_settled(&self) -> bool {
+        let is_done = |volume: &VolumeStatus| volume.below_policy + volume.to_reencode == 0;
+        self.verdict == Severity::Ok
+            && self.resilver.pending_shards == 0
+            && self.volumes.iter().all(is_done)
+            && self
+                .backends
+                .iter()
+                .all(|backend| backend.state != BackendState::Other)
+    }
+
+    pub(crate) fn has(&self, name: &str) -> bool {
+        self.findings.iter().any(|finding| finding.name == name)
+    }
+}
+
+/// The arguments of the commands that a text quotes.
+pub(crate) fn commands_in(text: &str) -> impl Iterator<Item = &str> {
+    let quoted = text.split('`').skip(1).step_by(2);
+    quoted.filter_map(|command| command.strip_prefix("qsfs "))
+}
+
+/// The part of a text between two phrases.
+pub(crate) fn between<'a>(text: &'a str, before: &str, after: &str) -> Option<&'a str> {
+    Some(text.split_once(before)?.1.split_once(after)?.0)
+}
