@@ -77,7 +77,8 @@ pub struct Timing {
     pub mutation: Duration,
     /// First pause between two rounds over the endpoints. It doubles up to `backoff_max`, with jitter.
     pub backoff: Duration,
-    /// Longest pause between two rounds over the endpoints.
+    /// Longest pause between two rounds over the endpoints. After half a minute without a leader, pauses are ten times
+    /// as long.
     pub backoff_max: Duration,
 }
 
@@ -871,6 +872,7 @@ impl MetadClient {
         let kind = match &query {
             // These two queries change state, so their outcome is unknown if the answer is lost.
             Query::RemoveMember(_) | Query::TransferLeader(_) => CallKind::Mutation,
+            _ if message.stale => CallKind::StaleRead,
             _ => CallKind::Read,
         };
         let reply = shared.nodes.run(kind, deadline, |at| {

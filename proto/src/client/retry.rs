@@ -38,11 +38,19 @@ const CALL_ALLOWANCES: u32 = 2;
 /// If a failed connection has taken this long, the call tries all other addresses at once.
 const SLOW_FAILURE: Duration = Duration::from_secs(1);
 
+/// If no leader has answered for this long, it is not just being elected. Its home may be off for weeks.
+const OUTAGE_AFTER: Duration = Duration::from_secs(30);
+
+/// During such an outage, each pause between two rounds is this many times the longest usual one.
+const OUTAGE_PAUSE_FACTOR: u32 = 10;
+
 /// Whether a call changes state, so that a lost answer matters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum CallKind {
     /// The call changes nothing and can be repeated.
     Read,
+    /// The same, and any node may answer it.
+    StaleRead,
     /// After a lost answer, the outcome is unknown.
     Mutation,
 }
@@ -68,9 +76,22 @@ struct NodesState {
     connectors: HashMap<String, Arc<NodeConnector>>,
     /// Latest restore or recovery of the cluster that any node reported, in seconds since the epoch; 0 is none.
     began_anew: u64,
+    /// The first and the latest of the failed rounds since a leader last answered.
+    failing: Option<(Instant, Instant)>,
 }
 
 impl NodesState {
+    /// Notes that a round over all nodes has failed, and returns whether that is part of a long outage.
+    fn note_failed_round(&mut self, now: Instant) -> bool {
+        // A client that has made no call for a while knows nothing about that time.
+        let ongoing = self
+            .failing
+            .filter(|(_, latest)| now - *latest < OUTAGE_AFTER);
+        let first = ongoing.map_or(now, |(first, _)| first);
+        self.failing = Some((first, now));
+        now - first >= OUTAGE_AFTER
+    }
+
     /// Whether a node belongs to the current cluster, given the time of the last restore that it reports. A node that
     /// reports an older time was left behind by a restore.
     fn is_current(&mut self, began_anew: Option<u64>) -> bool {
@@ -204,6 +225,7 @@ impl KnownNodes {
             leader: None,
             connectors: HashMap::new(),
             began_anew: 0,
+            failing: None,
         };
         Self {
             dial,
@@ -239,9 +261,11 @@ impl KnownNodes {
             let (address, round_over) = self.next(hinted.take(), &mut next_node);
             deadline = deadline.max(fast_deadline + self.allowance(&address) * CALL_ALLOWANCES);
             if round_over {
-                let jittered = backoff
-                    .next_pause()
-                    .mul_f64(rand::rng().random_range(0.5..1.5));
+                let pause = match self.lock().note_failed_round(Instant::now()) {
+                    true => self.timing.backoff_max * OUTAGE_PAUSE_FACTOR,
+                    false => backoff.next_pause(),
+                };
+                let jittered = pause.mul_f64(rand::rng().random_range(0.5..1.5));
                 if timeout_at(deadline, sleep(jittered)).await.is_err() {
                     return Err(self.give_up(history, kind));
                 }
@@ -257,7 +281,9 @@ impl KnownNodes {
             self.note_outcome(&address, ended.as_ref().err());
             match ended {
                 Ok(answer) => {
-                    self.lock().leader = Some(address);
+                    let mut state = self.lock();
+                    state.leader = Some(address);
+                    state.failing.take_if(|_| kind != CallKind::StaleRead);
                     return Ok(answer);
                 }
                 Err(AttemptError::Final { error, decided }) => {
