@@ -15,7 +15,7 @@ pub(crate) enum Safety {
     Synced,
     /// `qsfs sync --allow-degraded` has returned, so it also survives while no data disk is lost.
     Pushed,
-    /// It has reached its policy.
+    /// It has reached its policy, or a tail at two homes.
     Protected,
 }
 
@@ -75,12 +75,12 @@ impl Album {
             .collect()
     }
 
-    /// Notes that these files were in a mount when a push of it was confirmed.
-    pub(crate) fn confirm(&mut self, names: &[String], safety: Safety, now: SystemTime) {
+    /// Notes that these files were in a mount when its tail or, at the time `pushed`, a push was confirmed.
+    pub(crate) fn confirm(&mut self, names: &[String], safety: Safety, pushed: Option<SystemTime>) {
         for (_, photo) in self.0.iter_mut().filter(|(name, _)| names.contains(name)) {
             if photo.safety > Safety::Excused {
                 photo.safety = photo.safety.max(safety);
-                photo.pushed.get_or_insert(now);
+                photo.pushed = photo.pushed.or(pushed);
             }
         }
     }

@@ -21,7 +21,7 @@ pub(crate) const MINUTE: Duration = Duration::from_secs(60);
 pub(crate) const HOUR: Duration = Duration::from_secs(3600);
 pub(crate) const DAY: Duration = Duration::from_secs(86_400);
 /// The owner interrupts a command after this time.
-const PATIENCE: Duration = Duration::from_secs(600);
+const PATIENCE: Duration = Duration::from_secs(200);
 /// Idle time is skipped in at most so many leaps. After each, the machines run for a while, and do what is due.
 const LEAPS_MAX: u32 = 6;
 const BETWEEN_LEAPS: Duration = Duration::from_secs(20);
@@ -93,6 +93,7 @@ fn read(path: &Path) -> String {
 }
 
 fn copy_tree(from: &Path, to: &Path) {
+    fs::create_dir_all(to).expect("creating a directory");
     let status = Command::new("cp").arg("-aT").args([from, to]).status();
     assert!(
         status.is_ok_and(|status| status.success()),
@@ -255,6 +256,21 @@ impl Household {
         self.kernel.power_on(machine.id, &machine.hardware);
         for line in machine.services.clone() {
             self.start(name, &line);
+        }
+    }
+
+    /// Starts those services of a running machine again that have ended, as a container engine does.
+    pub(crate) fn restart_ended_services(&mut self, name: Name) {
+        for (index, line) in self.machines[name].services.clone().iter().enumerate() {
+            let ended = self.machines[name].running[index];
+            if !self.kernel.is_running(ended) {
+                self.note(format_args!(
+                    "a service of {name} has ended, and is started again"
+                ));
+                self.kernel.collect(ended);
+                self.start(name, line);
+                self.machine(name).running.swap_remove(index);
+            }
         }
     }
 

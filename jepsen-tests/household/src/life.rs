@@ -27,10 +27,13 @@ enum Event {
     TakeImage,
     Loss,
     CheckPromises,
+    ConfirmTail,
+    /// Another home has been off, and the main home fails before that has caught up.
+    FailWhileBehind,
 }
 
 /// The events of an episode, with their weights.
-const EVENTS: [(Event, u32); 12] = [
+const EVENTS: [(Event, u32); 14] = [
     (Event::Work, 10),
     (Event::Wait, 4),
     (Event::Idle, 1),
@@ -43,6 +46,8 @@ const EVENTS: [(Event, u32); 12] = [
     (Event::TakeImage, 1),
     (Event::Loss, 2),
     (Event::CheckPromises, 2),
+    (Event::ConfirmTail, 3),
+    (Event::FailWhileBehind, 1),
 ];
 
 struct RandomLife<'a> {
@@ -69,6 +74,7 @@ pub(crate) fn live(owner: &mut Owner, episodes: u32) -> Verdict {
                 .expect("there are weights");
             life.cause(event)?;
         }
+        life.owner.takes_advised_policy = true;
         life.owner.settle()?;
         life.change_household()?;
     }
@@ -100,7 +106,7 @@ impl RandomLife<'_> {
         )?;
         self.work();
         for _ in 1..self.any(&[1, 2, 2, 2, 2, 3]).unwrap_or(2) {
-            self.owner.add_home("")?;
+            self.add_home()?;
         }
         if self.owner.writes_on_laptop || self.chance(0.1) {
             self.owner.add_laptop()?;
@@ -113,6 +119,13 @@ impl RandomLife<'_> {
             )?;
         }
         Ok(())
+    }
+
+    /// The new home may have small disks, and the owner may leave the policy as it is for now.
+    fn add_home(&mut self) -> Verdict {
+        let limit = if self.chance(0.2) { "=24MiB" } else { "" };
+        self.owner.takes_advised_policy = self.chance(0.85);
+        self.owner.add_home(limit)
     }
 
     fn cause(&mut self, event: Event) -> Verdict {
@@ -155,8 +168,32 @@ impl RandomLife<'_> {
                 .for_each(|name| self.owner.take_image(name)),
             Event::Loss => any.into_iter().for_each(|name| self.lose(name)),
             Event::CheckPromises => self.owner.judge_promises()?,
+            Event::ConfirmTail => {
+                self.work();
+                self.owner.confirm_tail(PHOTOS);
+            }
+            Event::FailWhileBehind => self.fail_while_behind(),
         }
         Ok(())
+    }
+
+    fn fail_while_behind(&mut self) {
+        let (main, mut others) = (self.owner.main, self.owner.running_servers());
+        others.retain(|name| *name != main);
+        let Some(other) = self
+            .any(&others)
+            .filter(|_| self.owner.household.is_on(main))
+        else {
+            return;
+        };
+        let pause = self.time(&[SECOND, 70 * SECOND]);
+        self.owner.fall_behind(other, pause);
+        self.work();
+        if self.chance(0.5) {
+            self.lose(main);
+        }
+        self.owner.cut_power(main);
+        self.owner.take_over(other, "");
     }
 
     /// Writes and removes photos wherever that is possible, and may push them.
@@ -165,6 +202,11 @@ impl RandomLife<'_> {
         for writer in self.owner.writers(volume) {
             let count = self.owner.random.random_range(1..4);
             let bytes = self.any(&[300, 20_000, 200_000, 1_500_000]).unwrap_or(0);
+            let bytes = if self.owner.has_small_home() {
+                bytes * 4
+            } else {
+                bytes
+            };
             self.owner.write(writer, volume, count, bytes);
             let photos = self.owner.photos(volume);
             if photos.len() > PHOTOS_KEPT || self.chance(0.3) {
@@ -187,7 +229,8 @@ impl RandomLife<'_> {
         let choices = match self.owner.servers.len() {
             _ if name == LAPTOP => &[Disks::System][..],
             1 => &[Disks::System, disk],
-            _ => &[Disks::System, disk, Disks::All],
+            _ if !self.owner.survives_a_home => &[disk],
+            _ => &[Disks::System, disk, Disks::AllData, Disks::All],
         };
         let which = self.any(choices).unwrap_or(Disks::System);
         if self.owner.has_image(name) && self.chance(0.7) {
@@ -200,7 +243,7 @@ impl RandomLife<'_> {
     /// Makes one of the changes that an owner makes only while all is well.
     fn change_household(&mut self) -> Verdict {
         match self.owner.random.random_range(0..8) {
-            0 if self.owner.servers.len() < 3 => self.owner.add_home("")?,
+            0 if self.owner.servers.len() < 3 => self.add_home()?,
             1 if self.owner.volumes.len() == 1 => self.owner.add_volume()?,
             2 => self.owner.rotate_key()?,
             3 if self.has_retention => self.owner.roll_back()?,

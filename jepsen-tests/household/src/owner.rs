@@ -33,6 +33,10 @@ pub(crate) const PHOTOS: Name = "photos";
 /// A second volume.
 pub(crate) const PAPERS: Name = "papers";
 
+/// The rates of the homes' lines.
+const UP_MBIT: [u32; 3] = [5, 20, 100];
+const REPORTED_WITHIN: Duration = Duration::from_secs(12);
+
 /// Somebody who keeps their files in a household.
 pub struct Owner {
     pub(crate) household: Household,
@@ -56,8 +60,12 @@ pub struct Owner {
     replaced_disks: Vec<(u64, Name, String)>,
     /// Whether the owner gives a new home a copy of everything, as the status advises.
     pub(crate) takes_advised_policy: bool,
+    /// Whether the status said, when it was last ok, that every volume survives the loss of a home.
+    pub(crate) survives_a_home: bool,
     /// Whether the disks may hold two histories, or the cluster may not know of a loss yet.
     is_in_doubt: bool,
+    /// How many exports have left something out since the last discard.
+    incomplete_exports: u32,
     /// How many photos the owner has had to copy back into a volume.
     pub(crate) rescues: usize,
 }
@@ -85,7 +93,9 @@ impl Owner {
             dead_backends: BTreeSet::new(),
             replaced_disks: Vec::new(),
             takes_advised_policy: true,
+            survives_a_home: false,
             is_in_doubt: false,
+            incomplete_exports: 0,
             rescues: 0,
         }
     }
@@ -112,9 +122,7 @@ impl Owner {
         let line = Line {
             home: u8::try_from(self.household.machines.len()).expect("there are few machines"),
             is_up: true,
-            up_mbit: *[5, 20, 100]
-                .choose(&mut self.random)
-                .expect("there are rates"),
+            up_mbit: *UP_MBIT.choose(&mut self.random).expect("there are rates"),
             delay: Duration::from_millis(self.random.random_range(2..40)),
         };
         self.household.add_machine(name, location, line);
@@ -221,9 +229,9 @@ impl Owner {
             "--local-admin token create --role metad --ttl 1d",
         )?;
         let line = format!("join {} {}", token.trim(), self.server_options(name));
-        self.household.set_up(name, &line)?;
+        let joined = self.household.set_up(name, &line);
         self.mount_further_volumes(name);
-        Ok(())
+        joined
     }
 
     /// Waits until the status on a machine has a finding, and returns its text.
@@ -267,7 +275,7 @@ impl Owner {
     /// Creates the second volume, and mounts it at every home.
     pub(crate) fn add_volume(&mut self) -> Verdict {
         self.household
-            .must(self.main, &format!("volume create {PAPERS}"))?;
+            .must(self.main, &format!("volume create {PAPERS} --policy 1+1"))?;
         self.volumes.push(PAPERS);
         self.kits.insert(PAPERS, format!("{PAPERS}.kit"));
         for name in self.servers.clone() {
@@ -288,6 +296,11 @@ impl Owner {
             self.household.machine(name).services.push(line.clone());
             self.household.start(name, &line);
         }
+    }
+
+    /// Whether some home has small disks.
+    pub(crate) fn has_small_home(&self) -> bool {
+        self.disk_limits.values().any(|limit| !limit.is_empty())
     }
 
     /// The machines on which a volume can be written now. There are two while both homes go on.
@@ -393,10 +406,40 @@ impl Owner {
             self.album.confirm(
                 &names.unwrap_or_default(),
                 safety,
-                self.household.kernel.wall_time(),
+                Some(self.household.kernel.wall_time()),
             );
         }
         is_pushed
+    }
+
+    /// Looks whether the status shows all changes of a volume in the tail, and returns whether it does.
+    pub(crate) fn confirm_tail(&mut self, volume: Name) -> bool {
+        let is_reachable =
+            |name: &Name| self.household.is_on(name) && self.household.line(name).is_up;
+        let (&[writer], true) = (
+            &self.writers(volume)[..],
+            self.machines().iter().all(is_reachable),
+        ) else {
+            return false;
+        };
+        // The status has the last report of the writer.
+        self.household.wait(REPORTED_WITHIN);
+        let is_whole = self
+            .household
+            .status(self.main)
+            .is_some_and(|status| status.has_whole_tail(volume));
+        if is_whole {
+            let names = self
+                .household
+                .files(writer, &mount_point(volume))
+                .and_then(|mut files| files.names().ok());
+            self.album
+                .confirm(&names.unwrap_or_default(), Safety::Protected, None);
+            self.household.note(format_args!(
+                "the status shows all changes of {volume} in the tail"
+            ));
+        }
+        is_whole
     }
 
     /// Makes a server the main home, with further options of `qsfs takeover`. That can be refused.
@@ -427,8 +470,13 @@ impl Owner {
                 .split(' ')
                 .find(|word| word.ends_with(".kit"))
                 .expect("the set-up names a kit");
-            self.household.set_up(name, &line.replace(old, &new))?;
-            if name != LAPTOP {
+            let line = line.replace(old, &new);
+            if name == LAPTOP {
+                self.shut_down(LAPTOP)?;
+                self.household.machine(LAPTOP).services = vec![line];
+                self.switch_on(LAPTOP);
+            } else {
+                self.household.set_up(name, &line)?;
                 self.mount_further_volumes(name);
             }
         }

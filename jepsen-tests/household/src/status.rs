@@ -3,6 +3,7 @@
 //! They are not taken from the product's own types, because the program may be a former release.
 
 use serde::Deserialize;
+use std::collections::BTreeSet;
 
 #[derive(Debug, Deserialize)]
 pub(crate) struct Status {
@@ -39,6 +40,7 @@ pub(crate) struct VolumeStatus {
     pub(crate) to_reencode: u64,
     pub(crate) loss_budget: LossBudget,
     pub(crate) safe_state: Option<SafeState>,
+    pub(crate) tail: Option<TailStatus>,
     pub(crate) set_aside: Option<SetAside>,
 }
 
@@ -46,6 +48,13 @@ pub(crate) struct VolumeStatus {
 pub(crate) struct LossBudget {
     pub(crate) locations: u32,
     pub(crate) backends: u32,
+}
+
+#[derive(Debug, Deserialize)]
+pub(crate) struct TailStatus {
+    pub(crate) window_ms: u64,
+    pub(crate) backends: Vec<u64>,
+    pub(crate) problem: String,
 }
 
 #[derive(Debug, Deserialize)]
@@ -95,6 +104,26 @@ impl Status {
                 .backends
                 .iter()
                 .all(|backend| backend.state != BackendState::Other)
+    }
+
+    /// Whether all changes of a volume are in a tail at two homes, and all that they build on survives the loss of one.
+    pub(crate) fn has_whole_tail(&self, volume: &str) -> bool {
+        let Some(volume) = self.volumes.iter().find(|found| found.name == volume) else {
+            return false;
+        };
+        let Some(tail) = &volume.tail else {
+            return false;
+        };
+        let members = self
+            .backends
+            .iter()
+            .filter(|backend| tail.backends.contains(&backend.id));
+        let homes: BTreeSet<_> = members.map(|backend| &backend.node).collect();
+        self.is_settled()
+            && volume.loss_budget.locations > 0
+            && homes.len() > 1
+            && tail.window_ms == 0
+            && tail.problem.is_empty()
     }
 
     pub(crate) fn has(&self, name: &str) -> bool {

@@ -2,8 +2,9 @@
 
 use super::{KIB, add_photos, homes};
 use crate::household::SECOND;
-use crate::owner::{Disks, LAPTOP, MINI, NAS, Owner, PHOTOS};
+use crate::owner::{Disks, LAPTOP, MINI, NAS, Owner, PHOTOS, mount_point};
 use crate::violation::{Verdict, ensure};
+use std::time::Duration;
 
 /// The export had only the changes since the last push, and the discard then deleted the last copy of the others.
 pub(super) fn a_laptop_exports_what_it_has_pushed_to_a_burnt_home(owner: &mut Owner) -> Verdict {
@@ -43,4 +44,54 @@ pub(super) fn a_recovery_does_not_pass_over_an_unread_home(owner: &mut Owner) ->
         )?;
     }
     owner.settle()
+}
+
+/// Confirms a tail, lets a home fall behind, and loses these disks of the main home. Returns the photos of that tail.
+fn take_over_while_behind(
+    owner: &mut Owner,
+    pause: Duration,
+    lost: Option<Disks>,
+) -> Verdict<Vec<String>> {
+    let in_tail = owner.write(NAS, PHOTOS, 2, 64 * KIB);
+    ensure(owner.confirm_tail(PHOTOS), "the tail has all changes")?;
+    owner.fall_behind(MINI, pause);
+    match lost {
+        Some(which) => owner.destroy(NAS, which),
+        None => owner.cut_power(NAS),
+    }
+    ensure(owner.take_over(MINI, ""), "the second home takes over")?;
+    owner.wait_for_finding(MINI, "STATE_SET_ASIDE")?;
+    Ok(in_tail)
+}
+
+pub(super) fn a_takeover_keeps_the_tail_of_the_safe_state_and_sets_the_rest_aside(
+    owner: &mut Owner,
+) -> Verdict {
+    homes(owner, 2, "")?;
+    let in_tail = take_over_while_behind(owner, 70 * SECOND, None)?;
+    owner.demand_at(MINI, &mount_point(PHOTOS), in_tail)?;
+    owner.settle()?;
+    ensure(owner.rescues == 2, "the two large photos are copied back")
+}
+
+pub(super) fn a_push_at_the_start_of_an_outage_costs_no_confirmed_tail(
+    owner: &mut Owner,
+) -> Verdict {
+    homes(owner, 2, "")?;
+    let in_tail = take_over_while_behind(owner, Duration::ZERO, Some(Disks::All))?;
+    owner.demand_at(MINI, &mount_point(PHOTOS), in_tail)?;
+    owner.settle()
+}
+
+/// A known fault: the volume lacks these photos, because their segment went on growing after the next push.
+pub(super) fn a_takeover_of_three_homes_only_sets_a_confirmed_tail_aside(
+    owner: &mut Owner,
+) -> Verdict {
+    homes(owner, 3, "")?;
+    let in_tail = take_over_while_behind(owner, 70 * SECOND, Some(Disks::All))?;
+    owner.settle()?;
+    ensure(
+        owner.rescues == in_tail.len(),
+        "the owner copies them from the state that is set aside",
+    )
 }

@@ -3,10 +3,12 @@
 use super::{add_photos, homes};
 use crate::household::{MINUTE, Name, SECOND};
 use crate::owner::{Disks, MINI, NAS, Owner, PHOTOS, TOWER, Without, mount_point};
+use crate::status::commands_in;
 use crate::violation::{Verdict, ensure};
+use std::time::Duration;
 
 /// Longer than a metadata node needs to note what is committed, and than its peers need to copy that.
-const NOTED_AFTER: std::time::Duration = SECOND.saturating_mul(15);
+const NOTED_AFTER: Duration = SECOND.saturating_mul(15);
 
 fn restore(owner: &mut Owner, name: Name, which: Disks) {
     owner.restore_image(name, which);
@@ -35,7 +37,10 @@ pub(super) fn the_second_home_takes_over_from_a_restored_main_home(owner: &mut O
     owner.push(NAS, PHOTOS, false);
     owner.household.wait(NOTED_AFTER);
     restore(owner, NAS, Disks::System);
+    owner.household.wait(2 * NOTED_AFTER);
+    let is_stopped = owner.writers(PHOTOS).is_empty();
     owner.settle()?;
+    ensure(is_stopped, "nothing is written before the owner acts")?;
     ensure(owner.main == MINI, "the status advises a takeover")?;
     let names = owner
         .photos(PHOTOS)
@@ -106,7 +111,7 @@ pub(super) fn a_machine_from_before_the_second_home_is_told_of_it(owner: &mut Ow
     owner.household.wait(NOTED_AFTER);
     restore(owner, NAS, Disks::All);
     let text = owner.wait_for_finding(NAS, "METAD_WENT_BACK")?;
-    let line = crate::status::commands_in(&text).find(|line| line.starts_with("takeover"));
+    let line = commands_in(&text).find(|line| line.starts_with("takeover"));
     ensure(line.is_some(), "the status advises a takeover")?;
     owner.cut_power(NAS);
     owner.household.must(MINI, line.unwrap_or_default())?;

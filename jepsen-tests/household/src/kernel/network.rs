@@ -13,6 +13,9 @@ use std::time::Duration;
 /// Maximum number of bytes on their way in one direction of a connection.
 const WINDOW_BYTES: usize = 256 << 10;
 const SEGMENT_BYTES: usize = 32 << 10;
+/// A message that fits into one packet does not wait behind other connections. The program keeps the queue of a real
+/// line short, but it needs the measurements of TCP for that.
+const PACKET_BYTES: usize = 1_400;
 /// A connection ends if it is cut for this long, as it would through the keepalive of TCP.
 const SILENCE_MAX: Duration = Duration::from_secs(120);
 
@@ -206,7 +209,8 @@ impl Kernel {
                 }
                 *free = now.max(*free)
                     + Duration::from_nanos(bytes as u64 * 8_000 / u64::from(line.up_mbit));
-                *free + line.delay
+                let sent = if bytes < PACKET_BYTES { now } else { *free };
+                sent + line.delay
             });
             let before = flow.bytes;
             if !flow.deliver(to, now) {

@@ -1,10 +1,15 @@
 //! What happens to the machines and disks of a household.
 
-use super::Owner;
+use super::{Owner, PHOTOS};
 use crate::household::Name;
 use crate::status::between;
 use crate::violation::Verdict;
 use std::path::PathBuf;
+use std::time::Duration;
+
+/// At 1 Mbit/s, two of these take a minute.
+const LARGE_PHOTO_BYTES: usize = 4 << 20;
+const METADATA_ARRIVES_WITHIN: Duration = Duration::from_secs(15);
 
 /// Which disks of a machine an accident concerns.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -62,6 +67,22 @@ impl Owner {
             self.household
                 .change_line(location, |line| line.is_up = is_up);
         }
+    }
+
+    /// Switches a server off, writes and pushes large photos after a pause, and switches it on again. It then has the
+    /// newest metadata, but not those photos, because the line of the main home is slow until all is put in order.
+    pub(crate) fn fall_behind(&mut self, name: Name, pause: Duration) {
+        self.cut_power(name);
+        self.household.wait(pause);
+        for writer in self.writers(PHOTOS) {
+            self.write(writer, PHOTOS, 2, LARGE_PHOTO_BYTES);
+            self.push(writer, PHOTOS, true);
+        }
+        let location = self.household.machines[self.main].location;
+        self.household
+            .change_line(location, |line| line.up_mbit = 1);
+        self.switch_on(name);
+        self.household.wait(METADATA_ARRIVES_WITHIN);
     }
 
     pub(crate) fn has_image(&self, name: Name) -> bool {

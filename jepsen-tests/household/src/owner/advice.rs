@@ -3,27 +3,30 @@
 //! The owner gets files back only where a finding names them.
 
 use super::judge::Found;
-use super::{LAPTOP, Owner, PHOTOS, mount_point};
+use super::{LAPTOP, Owner, PAPERS, PHOTOS, UP_MBIT, Without, mount_point};
 use crate::household::{DAY, HOUR, MINUTE, Name, SECOND};
-use crate::status::{BackendState, Finding, Status, between, commands_in};
+use crate::kernel::ProcessId;
+use crate::status::{BackendState, BackendStatus, Finding, Status, between, commands_in};
 use crate::violation::{Verdict, Violation};
 use std::time::Duration;
 
 /// The pauses after which the owner looks at the status again, while it gives nothing to do.
-const PAUSES: [Duration; 10] = [
+const PAUSES: [Duration; 8] = [
     SECOND.saturating_mul(15),
     SECOND.saturating_mul(30),
     MINUTE,
     MINUTE.saturating_mul(2),
-    MINUTE.saturating_mul(5),
-    MINUTE.saturating_mul(10),
-    HOUR,
-    HOUR.saturating_mul(6),
+    MINUTE.saturating_mul(15),
+    HOUR.saturating_mul(2),
     DAY,
     DAY.saturating_mul(3),
 ];
+const SKIPPED_FROM: Duration = MINUTE.saturating_mul(15);
 /// The owner gives up after acting so often without getting to "ok".
 const ACTIONS_MAX: usize = 20;
+/// The owner gives up what so many exports in a row have left out.
+const EXPORTS_MAX: u32 = 4;
+const SPARE_MOUNT_POINT: &str = "/mnt/spare";
 const RESCUED: &str = "/var/rescued";
 /// The exit code of an export that lacks something.
 const INCOMPLETE: i32 = 3;
@@ -34,6 +37,9 @@ impl Owner {
         self.household.note("the owner puts everything in order");
         for name in self.machines() {
             self.set_line(name, true);
+            let location = self.household.machines[name].location;
+            self.household
+                .change_line(location, |line| line.up_mbit = line.up_mbit.max(UP_MBIT[0]));
             self.switch_on(name);
         }
         self.household.wait(PAUSES[0]);
@@ -51,6 +57,9 @@ impl Owner {
         // A machine reports stranded data only some time after its start, so the owner looks twice.
         let mut was_settled = false;
         while actions < ACTIONS_MAX {
+            for name in self.servers.clone() {
+                self.household.restart_ended_services(name);
+            }
             let statuses: Vec<_> = self
                 .servers
                 .clone()
@@ -73,13 +82,15 @@ impl Owner {
             ));
             let mut has_acted = false;
             for status in statuses.iter().flatten() {
-                has_acted = has_acted || self.act_on(status)?;
+                has_acted = has_acted || self.act_on(status, pauses.len() < PAUSES.len() / 2)?;
             }
             let is_settled = !has_acted
                 && statuses
                     .iter()
                     .all(|status| status.as_ref().is_some_and(Status::is_settled));
             if is_settled && was_settled {
+                let mut volumes = statuses.iter().flatten().flat_map(|status| &status.volumes);
+                self.survives_a_home = volumes.all(|volume| volume.loss_budget.locations > 0);
                 return Ok(());
             }
             was_settled = is_settled;
@@ -88,7 +99,7 @@ impl Owner {
                 actions += 1;
             }
             match pauses.next() {
-                Some(&pause) if pause < HOUR => self.household.wait(pause),
+                Some(&pause) if pause < SKIPPED_FROM => self.household.wait(pause),
                 Some(&pause) => self.household.skip(pause),
                 None => break,
             }
@@ -101,8 +112,9 @@ impl Owner {
         Err(Violation::NeverOk(texts.collect()))
     }
 
-    /// Does the first thing that a status asks for, and returns whether there was any.
-    fn act_on(&mut self, status: &Status) -> Verdict<bool> {
+    /// Does the first thing that a status asks for, and returns whether there was any. Data is given up only if
+    /// `has_waited` says that nothing else has helped.
+    fn act_on(&mut self, status: &Status, has_waited: bool) -> Verdict<bool> {
         if let Some(finding) = status
             .findings
             .iter()
@@ -117,7 +129,7 @@ impl Owner {
         else {
             return Ok(false);
         };
-        if self.replace_dead_disks(leader, status)? || self.restart_idle_mounts(status)? {
+        if self.replace_dead_disks(leader, status)? {
             return Ok(true);
         }
         for finding in &status.findings {
@@ -134,12 +146,23 @@ impl Owner {
                 ("STATE_SET_ASIDE", Some(volume)) if !status.has("SEARCHING_DISKS") => {
                     self.rescue_set_aside(volume, status)?
                 }
+                ("FOLLOWER_BEHIND" | "STANDBY_NOT_READY", _)
+                    if finding.text.contains("restart its service") =>
+                {
+                    self.restart_named(&finding.text)?
+                }
+                ("AT_RISK_UNKNOWN", Some(volume)) if finding.text.contains(" min ") => {
+                    self.free_volume(volume)?
+                }
+                ("DATA_UNREADABLE", Some(volume)) if has_waited => {
+                    self.give_up_unreadable(volume, &finding.text)?
+                }
                 ("CHANGE_LOST", _) => self
                     .household
                     .run(leader, "takeover --dismiss-changes --apply")
                     .is_ok(),
                 ("DISK_NEEDED" | "BACKEND_FULL" | "NEEDED_COPY_DELETED", _) => {
-                    self.buy_room(leader, status)?
+                    self.buy_room(status)?
                 }
                 _ => false,
             };
@@ -147,7 +170,12 @@ impl Owner {
                 return Ok(true);
             }
         }
-        Ok(status.is_settled() && self.take_advised_policies(status)?)
+        if self.restart_idle_mounts(status)? {
+            return Ok(true);
+        }
+        // `qsfs takeover` takes only the first volume from a silent writer.
+        Ok(status.is_settled()
+            && (self.free_volume(PAPERS)? || self.take_advised_policies(status)?))
     }
 
     fn bring_newest_state_back(&mut self, finding: &Finding) -> Verdict<bool> {
@@ -180,8 +208,9 @@ impl Owner {
     /// Follows "Reinstall a machine", also if it was the only one, or "A machine is lost with its disks".
     fn reinstall(&mut self, name: Name) -> Verdict {
         if name == LAPTOP {
-            let line = self.household.machine(LAPTOP).services[0].clone();
-            return self.household.set_up(LAPTOP, &line);
+            // Its set-up fails while a home writes in its place, and is then repeated when nobody does.
+            self.switch_on(LAPTOP);
+            return Ok(());
         }
         let Some(&other) = self.running_servers().first() else {
             let line = self.prepare_recovery(name);
@@ -202,7 +231,15 @@ impl Owner {
                 &format!("--local-admin metad remove {name} --apply"),
             )?;
         }
-        self.join(name)
+        match self.join(name) {
+            // It cannot mount while the volume is unreadable. The status leads on from there.
+            Err(Violation::Refused { output, .. })
+                if output.contains("the mount did not start") =>
+            {
+                Ok(())
+            }
+            joined => joined,
+        }
     }
 
     /// Switches a reinstalled machine on, and returns the command that recovers the metadata from its disks.
@@ -230,8 +267,9 @@ impl Owner {
     /// Gives a recovered cluster its disks back, and mounts the volumes.
     pub(crate) fn finish_recovery(&mut self, name: Name) -> Verdict {
         self.blank.remove(name);
-        self.household
-            .set_up(name, &format!("join {}", self.server_options(name)))?;
+        // The recovered node listens on all addresses.
+        let options = self.server_options(name).replace("--listen", "--advertise");
+        self.household.set_up(name, &format!("join {options}"))?;
         self.mount_further_volumes(name);
         Ok(())
     }
@@ -269,21 +307,86 @@ impl Owner {
     }
 
     /// Lets the disks of the homes that have a limit hold more.
-    fn buy_room(&mut self, leader: Name, status: &Status) -> Verdict<bool> {
-        let limits = std::mem::take(&mut self.disk_limits);
-        let is_limited = |node: &str| limits.get(node).is_some_and(|limit| !limit.is_empty());
-        let small: Vec<_> = status
-            .backends
-            .iter()
-            .filter(|backend| is_limited(&backend.node))
-            .collect();
-        for backend in &small {
-            self.household.must(
-                leader,
-                &format!("backend resize {} 15GiB --apply", backend.id),
-            )?;
+    fn buy_room(&mut self, status: &Status) -> Verdict<bool> {
+        let mut has_bought = false;
+        for (name, limit) in std::mem::take(&mut self.disk_limits) {
+            let own = |backend: &&BackendStatus| {
+                backend.node == name && backend.state == BackendState::Up
+            };
+            for backend in status
+                .backends
+                .iter()
+                .filter(own)
+                .filter(|_| !limit.is_empty())
+            {
+                self.household.must(
+                    name,
+                    &format!("backend resize {} 15GiB --apply", backend.id),
+                )?;
+                has_bought = true;
+            }
         }
-        Ok(!small.is_empty())
+        Ok(has_bought)
+    }
+
+    /// Goes back to the safe state if the names of the files are lost, and otherwise gives up what cannot be read.
+    fn give_up_unreadable(&mut self, volume: Name, text: &str) -> Verdict<bool> {
+        if let [writer] = self.writers(volume)[..]
+            && text.contains("--accept-loss")
+        {
+            self.household.run(
+                writer,
+                &format!("--local-admin fsck {volume} --accept-loss --apply"),
+            );
+            return Ok(true);
+        }
+        Ok(self.take_over(self.main, "--state safe"))
+    }
+
+    /// Restarts the machine whose mount a text names as `HOST:PID`.
+    fn restart_named(&mut self, text: &str) -> Verdict<bool> {
+        let named = self
+            .machines()
+            .into_iter()
+            .find(|name| text.contains(&format!(" {name}:")));
+        if let Some(name) = named {
+            self.shut_down(name)?;
+            self.switch_on(name);
+        }
+        Ok(named.is_some())
+    }
+
+    /// Follows "The client machine is lost", if no machine writes a volume.
+    fn free_volume(&mut self, volume: Name) -> Verdict<bool> {
+        if !self.volumes.contains(&volume) || !self.writers(volume).is_empty() {
+            return Ok(false);
+        }
+        let (machine, state) = (self.main, "/var/tmp/once");
+        let mount = self.mount_for_a_while(
+            machine,
+            &format!("{volume} --takeover --state-dir {state}"),
+            volume,
+        );
+        self.household.stop(machine, mount)?;
+        let _ = std::fs::remove_dir_all(self.household.path(machine, state));
+        Ok(true)
+    }
+
+    /// Starts a further mount of a volume, and waits for it. The judge decides whether it matters if that fails.
+    fn mount_for_a_while(&mut self, machine: Name, options: &str, volume: Name) -> ProcessId {
+        std::fs::create_dir_all(self.household.path(machine, SPARE_MOUNT_POINT))
+            .expect("creating a mount point");
+        let line = format!(
+            "mount {options} {SPARE_MOUNT_POINT} --foreground --kit {}",
+            self.kits[volume]
+        );
+        self.household.note(format_args!("{machine}# qsfs {line}"));
+        let mount = self.household.start(machine, &line);
+        let _ = self.household.wait_for(2 * MINUTE, "a mount", |household| {
+            !household.kernel.is_running(mount)
+                || household.files(machine, SPARE_MOUNT_POINT).is_some()
+        });
+        mount
     }
 
     /// Restarts a laptop that should write but does not. The manual says so for mounts that are not at a home.
@@ -308,9 +411,9 @@ impl Owner {
                 .into_iter()
                 .find(|name| host.starts_with(name))
         });
+        let client = between(text, "(client ", ",").unwrap_or_default();
         let (machine, source, discarded) = match (host, between(text, ", in ", " (client")) {
-            (Some(host), Some(dir)) if !self.household.path(host, dir).exists() => {
-                let client = between(text, "(client ", ",").unwrap_or_default();
+            (Some(host), Some(dir)) if !self.has_client(host, dir, client) => {
                 let line = format!(
                     "--local-admin cache discard --volume {volume} --client {client} --apply"
                 );
@@ -344,32 +447,48 @@ impl Owner {
         if !self.copy_back(volume, &rescued)? {
             return Ok(false);
         }
+        self.incomplete_exports += u32::from(!export.is_ok());
+        let option = match self.incomplete_exports {
+            _ if export.is_ok() => "",
+            // The missing disks may still be searched or repaired.
+            ..EXPORTS_MAX => return Ok(false),
+            _ => "--accept-loss",
+        };
+        self.incomplete_exports = 0;
         Ok(self
             .household
-            .run(machine, &format!("cache discard {discarded} --apply"))
+            .run(
+                machine,
+                &format!("cache discard {discarded} {option} --apply"),
+            )
             .is_ok())
     }
 
-    /// Mounts the state that a takeover has set aside, copies what the volume lacks, and discards it.
+    /// Whether a state directory is still that of this client. A reinstalled machine has a new one at the same path.
+    fn has_client(&self, host: Name, dir: &str, client: &str) -> bool {
+        let settings = std::fs::read_to_string(self.household.path(host, dir).join("client.toml"));
+        settings.is_ok_and(|text| text.contains(client))
+    }
+
+    /// Mounts and extracts the state that a takeover has set aside, copies what the volume lacks, and discards it.
     fn rescue_set_aside(&mut self, volume: Name, status: &Status) -> Verdict<bool> {
-        let (machine, at) = (self.main, "/mnt/newer");
+        let machine = self.main;
         let mut states = status.volumes.iter().filter(|found| found.name == volume);
         let Some(state) = states.find_map(|found| Some(found.set_aside.as_ref()?.state)) else {
             return Ok(false);
         };
-        std::fs::create_dir_all(self.household.path(machine, at)).expect("creating a mount point");
-        let line = format!(
-            "mount {volume}@{state} {at} --foreground --kit {}",
-            self.kits[volume]
-        );
-        self.household.note(format_args!("{machine}# qsfs {line}"));
-        let mount = self.household.start(machine, &line);
-        // A state whose disks are gone may not mount. The judge decides whether that was a loss.
-        let _ = self.household.wait_for(2 * MINUTE, "a mount", |household| {
-            household.files(machine, at).is_some()
-        });
-        let rescued = self.photos_at(machine, at, &self.photos(volume))?;
+        let mount = self.mount_for_a_while(machine, &format!("{volume}@{state}"), volume);
+        let mut rescued = self.photos_at(machine, SPARE_MOUNT_POINT, &self.photos(volume))?;
         self.household.stop(machine, mount)?;
+        let mut lacking = self.photos(volume);
+        lacking.retain(|name| !rescued.contains(name));
+        let (absent, _) = self.extract(
+            &format!("--state {state}"),
+            volume,
+            Without::Nothing,
+            lacking.clone(),
+        )?;
+        rescued.extend(lacking.into_iter().filter(|name| !absent.contains(name)));
         if !self.copy_back(volume, &rescued)? {
             return Ok(false);
         }

@@ -1,7 +1,6 @@
 //! Compares the album with what mounts and extractions give, and the status with what the disks hold.
 
 use super::{Owner, mount_point};
-use crate::album::Safety;
 use crate::household::{MINUTE, Name};
 use crate::kernel::Line;
 use crate::status::VolumeStatus;
@@ -84,6 +83,7 @@ impl Owner {
     /// Extracts a volume from copies of the disks as they are now. Returns the missing ones of `names`, and the output.
     pub(crate) fn extract(
         &mut self,
+        options: &str,
         volume: Name,
         without: Without,
         mut names: Vec<String>,
@@ -123,7 +123,7 @@ impl Owner {
         self.household.machine(JUDGE).hardware.disks = disks.clone();
         self.household.power_on(JUDGE);
         let line = format!(
-            "extract --kit {} {} --to {EXTRACTED}",
+            "extract --kit {} {} --to {EXTRACTED} {options}",
             self.kits[volume],
             sources.join(" ")
         );
@@ -144,7 +144,7 @@ impl Owner {
 
     /// Demands these photos from the disks that are left.
     pub(crate) fn demand(&mut self, volume: Name, without: Without, names: Vec<String>) -> Verdict {
-        match self.extract(volume, without, names)? {
+        match self.extract("", volume, without, names)? {
             (names, _) if names.is_empty() => Ok(()),
             (names, output) => Err(Violation::Lost {
                 place: format!("an extraction without {without:?}\n{output}"),
@@ -210,7 +210,7 @@ impl Owner {
                 if names.is_empty() {
                     continue;
                 }
-                let (names, output) = self.extract(volume, without, names)?;
+                let (names, output) = self.extract("", volume, without, names)?;
                 if !names.is_empty() {
                     return Err(Violation::BrokenPromise {
                         without: format!("{without:?}"),
@@ -230,9 +230,7 @@ impl Owner {
             _ => status.loss_budget.backends,
         };
         if budget > 0 {
-            return self
-                .album
-                .names(volume, |photo| photo.safety >= Safety::Pushed);
+            return self.album.names(volume, |photo| photo.pushed.is_some());
         }
         // The safe state is about the loss that the policy names.
         let safe_ms = status.safe_state.as_ref().and_then(|safe| safe.time_ms);
