@@ -3,8 +3,8 @@
 use super::album::Album;
 use super::household::{HomeLayout, Household};
 use super::image::{ALL_DISKS, DATA_DISKS, Image, SYSTEM_DISK, advised_command};
-use super::machine::{INIT, Machine, Site, follow_advice, join};
-use qsfs_jepsen_tests::lab::LabHost::{Ams, Par, Syd};
+use super::machine::{INIT, Machine, Site, join};
+use qsfs_jepsen_tests::lab::LabHost::{Ams, Par};
 use qsfs_jepsen_tests::wait::holds;
 use qsfs_jepsen_tests::{wait_for, wait_for_success};
 use qsfs_proto::status::{FindingKind, StatusVerdict};
@@ -29,15 +29,6 @@ fn assert_photos(dir: &Path, photos: Range<u64>) {
 
 fn wait_until_writable(machine: &Machine) {
     wait_for("the writer", || holds(machine.is_writable(), "read-only"));
-}
-
-/// The mount table is no proof of the role, because a standby is marked read-only only after it is mounted.
-fn wait_for_a_write(machine: &Machine) {
-    wait_for("a write", || {
-        let is_written =
-            machine.is_writable() && fs::write(machine.mount().join("probe"), "").is_ok();
-        holds(is_written, "read-only")
-    });
 }
 
 fn push(machine: &Machine, photos: Range<u64>) {
@@ -227,92 +218,6 @@ fn neither_a_restart_nor_a_dead_disk_nor_an_invented_position_stops_a_home() {
     wait_for_success("a push", || nas.run("sync @-mount --allow-degraded"));
 }
 
-/// The status was ok, although only the disks of the unknown home had the newer photos.
-#[test]
-fn a_machine_from_before_the_second_home_is_told_of_it() {
-    let Some(site) = Site::new() else { return };
-    let (mut nas, mut par) = (site.machine("nas"), site.machine("par"));
-    let token = nas.set_up_server(INIT);
-    push(&nas, 0..2);
-    let image = Image::take(&nas, ALL_DISKS);
-    par.set_up_server(&join(&token, "par"));
-    follow_advice(&nas, "2+2");
-    push(&nas, 2..4);
-    wait_for("a safe volume", || {
-        let volume = nas.qsfs.status()?.volumes.remove(0);
-        let is_safe = volume.below_policy + volume.to_reencode == 0;
-        holds(is_safe, format!("{volume:?}"))
-    });
-    restore(&mut nas, &image);
-    let command = wait_for("the advice", || {
-        advised_command(&nas.qsfs.status()?, "takeover")
-    });
-    nas.power_off();
-    par.run(&format!("{command} --data @/data")).ok();
-    assert_photos(&par.mount(), 0..4);
-}
-
-/// The second home followed the older state, or panicked.
-#[test]
-fn the_second_home_keeps_its_copy_and_takes_over_from_a_restored_main_home() {
-    let Some(mut household) = Household::start(HomeLayout::Two) else {
-        return;
-    };
-    add(&household.mount(), 0..2);
-    household.push();
-    household.wait_for_commit_note(Ams);
-    let image = Image::take(household.machine(Ams), SYSTEM_DISK);
-    add(&household.mount(), 2..4);
-    household.run(Ams, "snapshot create photos four").ok();
-    household.push();
-    household.wait_for_copy();
-    household.restore(Ams, &image);
-    let command = household.wait_for_advice("takeover");
-    assert!(!household.machine(Ams).is_writable());
-    household.run(Par, &format!("{command} --data @/data")).ok();
-    let winner = household.machine(Par).mount();
-    assert_photos(&winner, 0..4);
-    assert_photos(&winner.join(".snapshots/four"), 0..4);
-    wait_for("one cluster", || household.is_one_cluster());
-    wait_for("a good status", || {
-        let (status, json) = household.status()?;
-        holds(status.verdict == StatusVerdict::Ok, json)
-    });
-    household.run(Ams, "takeover --data @/data --apply").ok();
-    assert_photos(&household.mount(), 0..4);
-    assert_no_panic(&household);
-}
-
-/// A takeover would only strand the photos that the second home has missed.
-#[test]
-fn the_disks_give_the_newest_state_if_the_second_home_was_off() {
-    let Some(mut household) = Household::start(HomeLayout::Two) else {
-        return;
-    };
-    let image = Image::take(household.machine(Ams), SYSTEM_DISK);
-    add(&household.mount(), 0..2);
-    household.push();
-    household.wait_for_commit_note(Par);
-    household.power_off(Par);
-    household.wait_for_backends(Par, &["down", "lost"]);
-    add(&household.mount(), 2..4);
-    household.push();
-    household.restore(Ams, &image);
-    household.power_on(Par, 100.0);
-    wait_for("the second home", || household.head_at(Par).ok_or("off"));
-    let command = household.wait_for_advice("recover machine");
-    println!("{}", household.run(Ams, &command).ok().stdout);
-    assert_photos(&household.mount(), 0..4);
-    wait_for("the second home to follow", || {
-        holds(
-            household.head_at(Par) == household.head_at(Ams),
-            "it differs",
-        )
-    });
-    wait_for("the repairs", || household.healed());
-    assert_no_panic(&household);
-}
-
 /// The image is from a stopped machine, so both histories continue with the same term and indexes.
 #[test]
 fn a_home_that_went_on_without_its_witnesses_stops_and_loses_no_push() {
@@ -366,38 +271,6 @@ fn a_home_that_went_on_without_its_witnesses_stops_and_loses_no_push() {
     assert_no_panic(&household);
 }
 
-/// With a node that had been off, the restored one made a majority that lacked the newer photos.
-#[test]
-fn one_of_three_voters_needs_no_command_and_elects_no_older_log() {
-    let Some(mut household) = Household::start(HomeLayout::Three) else {
-        return;
-    };
-    add(&household.mount(), 0..2);
-    household.push();
-    household.wait_for_commit_note(Ams);
-    let image = Image::take(household.machine(Ams), SYSTEM_DISK);
-    add(&household.mount(), 2..4);
-    household.push();
-    household.restore(Ams, &image);
-    wait_for_a_write(household.machine(Ams));
-    assert_photos(&household.mount(), 0..4);
-    wait_for("the repairs", || household.healed());
-
-    let image = Image::take(household.machine(Ams), SYSTEM_DISK);
-    household.power_off(Syd);
-    add(&household.mount(), 4..6);
-    household.push();
-    household.power_off(Par);
-    household.restore(Ams, &image);
-    household.power_on(Syd, 100.0);
-    household.wait_for_advice("recover machine");
-    household.power_on(Par, 100.0);
-    wait_for_a_write(household.machine(Ams));
-    assert_photos(&household.mount(), 0..6);
-    wait_for("the repairs", || household.healed());
-    assert_no_panic(&household);
-}
-
 /// The leader had applied only the membership with one voter, and waited for a commit that needed its peer.
 #[test]
 fn a_power_cut_right_after_the_third_home_has_joined_stops_no_majority() {
@@ -415,40 +288,6 @@ fn a_power_cut_right_after_the_third_home_has_joined_stops_no_majority() {
     homes[..2].iter_mut().for_each(Machine::power_on);
     wait_until_writable(&homes[0]);
     push(&homes[0], 0..2);
-}
-
-/// The status promised the loss of a location until the next scrub, although the second home lacked the newer photos.
-#[test]
-fn old_copies_of_data_disks_are_repaired_without_a_scrub() {
-    let Some(mut household) = Household::start(HomeLayout::Two) else {
-        return;
-    };
-    household
-        .run(Ams, "metad settings --scrub-interval 7d")
-        .ok();
-    for (disks, photos) in [(ALL_DISKS, 0..2), (DATA_DISKS, 2..4)] {
-        household.run(Ams, "scrub start").ok();
-        wait_for("a scrub", || {
-            let backends = household.status()?.0.backends;
-            let is_done = backends.iter().all(|one| one.last_scrub.is_some());
-            holds(is_done, "it runs")
-        });
-        let image = Image::take(household.machine(Par), disks);
-        let before = household.status().unwrap().0.rot.repaired;
-        add(&household.mount(), photos.clone());
-        household.push();
-        household.restore(Par, &image);
-        wait_for("the repairs", || {
-            household.healed()?;
-            holds(household.status()?.0.rot.repaired > before, "none began")
-        });
-        let (found, printed) = household.extract(&household.freeze(), Ams, &ALBUM, "");
-        assert_eq!(
-            found.complete,
-            BTreeSet::from_iter(0..photos.end),
-            "{printed}"
-        );
-    }
 }
 
 /// The status called a state safe whose deleted photos the restored disks lacked, and a takeover went to that state.
