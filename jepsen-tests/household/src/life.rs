@@ -123,6 +123,7 @@ impl RandomLife<'_> {
 
     /// The new home may have small disks, and the owner may leave the policy as it is for now.
     fn add_home(&mut self) -> Verdict {
+        self.owner.disks_per_server = if self.chance(0.2) { 3 } else { 2 };
         let limit = if self.chance(0.2) { "=24MiB" } else { "" };
         self.owner.takes_advised_policy = self.chance(0.85);
         self.owner.add_home(limit)

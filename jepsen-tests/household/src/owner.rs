@@ -48,6 +48,8 @@ pub struct Owner {
     kits: BTreeMap<Name, String>,
     /// Whether the first server only reads the first volume. That must be chosen before it is set up.
     pub(crate) writes_on_laptop: bool,
+    /// How many disks the next server gets.
+    pub(crate) disks_per_server: usize,
     /// What each disk of a server may hold, in the form `=SIZE`.
     disk_limits: BTreeMap<Name, &'static str>,
     /// The server at which the owner has last taken over.
@@ -86,6 +88,7 @@ impl Owner {
             volumes: vec![PHOTOS],
             kits: BTreeMap::from([(PHOTOS, "photos.kit".to_owned())]),
             writes_on_laptop: false,
+            disks_per_server: 2,
             disk_limits: BTreeMap::new(),
             main: NAS,
             images: BTreeMap::new(),
@@ -150,11 +153,11 @@ impl Owner {
         )
     }
 
-    /// Buys the next server, with two disks that may each hold `limit`, such as `=48MiB`.
+    /// Buys the next server, with disks that may each hold `limit`, such as `=48MiB`.
     fn buy_server(&mut self, limit: &'static str) -> Name {
         let (name, location) = SERVERS[self.servers.len()];
         self.add_machine(name, location);
-        for _ in 0..2 {
+        for _ in 0..self.disks_per_server {
             self.mount_new_disk(name);
         }
         self.disk_limits.insert(name, limit);

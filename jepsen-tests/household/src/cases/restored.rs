@@ -38,10 +38,11 @@ pub(super) fn the_second_home_takes_over_from_a_restored_main_home(owner: &mut O
     owner.household.wait(NOTED_AFTER);
     restore(owner, NAS, Disks::System);
     owner.household.wait(2 * NOTED_AFTER);
-    let is_stopped = owner.writers(PHOTOS).is_empty();
+    for writer in owner.writers(PHOTOS) {
+        owner.demand_at(writer, &mount_point(PHOTOS), owner.photos(PHOTOS))?;
+    }
+    expect_advice(owner, "takeover")?;
     owner.settle()?;
-    ensure(is_stopped, "nothing is written before the owner acts")?;
-    ensure(owner.main == MINI, "the status advises a takeover")?;
     let names = owner
         .photos(PHOTOS)
         .into_iter()

@@ -1,7 +1,7 @@
 //! Homes that fill up, and homes that bring new room.
 
 use super::{KIB, MIB};
-use crate::household::{HOUR, MINUTE};
+use crate::household::{DAY, HOUR, MINUTE};
 use crate::owner::{MINI, NAS, Owner, PHOTOS, Without, mount_point};
 use crate::violation::{Verdict, ensure};
 
@@ -54,13 +54,14 @@ pub(super) fn a_full_second_home_keeps_its_old_files(owner: &mut Owner) -> Verdi
 /// Five minutes after the join, rebalancing moved the only copy to the new home.
 pub(super) fn a_joining_home_takes_no_file_out_of_the_house(owner: &mut Owner) -> Verdict {
     owner.takes_advised_policy = false;
-    owner.begin("=64MiB", "")?;
+    owner.disks_per_server = 3;
+    owner.begin("=40MiB", "")?;
     for _ in 0..12 {
         owner.write(NAS, PHOTOS, 1, 2 * MIB);
         owner.push(NAS, PHOTOS, false);
     }
     owner.add_home("")?;
     owner.household.wait(7 * MINUTE);
-    owner.household.skip(2 * HOUR);
+    owner.household.skip(2 * DAY);
     owner.demand(PHOTOS, Without::Home(MINI), owner.photos(PHOTOS))
 }

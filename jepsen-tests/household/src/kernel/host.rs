@@ -96,6 +96,12 @@ impl Host {
     pub(super) fn new() -> io::Result<Self> {
         unshare(CloneFlags::CLONE_NEWNS)?;
         mount(NONE, "/", NONE, MsFlags::MS_REC | MsFlags::MS_PRIVATE, NONE)?;
+        // The copy of a real volume's mount would keep its process from ending for as long as the simulation runs.
+        for line in fs::read_to_string("/proc/thread-self/mounts")?.lines() {
+            if let [_, at, "fuse.qsfs", ..] = line.split(' ').collect::<Vec<_>>()[..] {
+                let _ = umount2(at, MntFlags::MNT_DETACH);
+            }
+        }
         mount_memory(
             Path::new("household"),
             Path::new("/run"),
