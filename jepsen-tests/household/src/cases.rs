@@ -33,6 +33,7 @@ macro_rules! with_cases {
             left_behind::a_takeover_keeps_the_tail_of_the_safe_state_and_sets_the_rest_aside,
             left_behind::a_push_at_the_start_of_an_outage_costs_no_confirmed_tail,
             left_behind::a_takeover_of_three_homes_only_sets_a_confirmed_tail_aside,
+            left_behind::a_writer_that_finds_only_an_older_copy_keeps_its_cache,
             left_behind::a_recovery_does_not_pass_over_an_unread_home,
             restored::the_second_home_takes_over_from_a_restored_main_home,
             restored::the_disks_give_the_newest_state_if_the_second_home_was_off,

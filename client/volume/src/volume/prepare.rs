@@ -108,9 +108,19 @@ pub(super) async fn begin_session(
         sharing: options.shared,
         ..SessionPlan::new(parts, options.tail)
     };
-    let session = match plan.begin().await {
+    let begun = plan.begin().await;
+    let is_better_offline = match &begun {
         // The newest journals may still be only at the main home. The state directory has the earlier files.
-        Err(error @ MountError::Fetch { .. }) if is_standby && setup.is_second_home().await => {
+        Err(MountError::Fetch { .. }) => is_standby && setup.is_second_home().await,
+        // The state directory is ahead of the copy at the second home.
+        Err(MountError::Metad {
+            reason: MetadError::NoQuorum(_),
+            ..
+        }) => setup.metad.reads_copy(),
+        _ => false,
+    };
+    let session = match begun {
+        Err(error) if is_better_offline => {
             let offline = setup.begin_offline(&error.to_string()).await;
             offline.map_err(|_| error)?
         }

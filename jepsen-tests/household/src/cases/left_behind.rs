@@ -95,3 +95,19 @@ pub(super) fn a_takeover_of_three_homes_only_sets_a_confirmed_tail_aside(
         "the owner copies them from the state that is set aside",
     )
 }
+
+/// The mount started before its own metadata node, read the copy at the second home, and deleted the datafiles that
+/// this copy lacked. They were the last copies of the newest photos.
+pub(super) fn a_writer_that_finds_only_an_older_copy_keeps_its_cache(owner: &mut Owner) -> Verdict {
+    homes(owner, 2, "")?;
+    owner.set_line(MINI, false);
+    let newest = add_photos(owner, true)?;
+    owner.household.wait(20 * SECOND);
+    // Without its disks, the metadata node waits for its witnesses.
+    owner.destroy(NAS, Disks::AllData);
+    owner.set_line(MINI, true);
+    owner.switch_on(NAS);
+    owner.household.wait(30 * SECOND);
+    owner.demand_at(NAS, &mount_point(PHOTOS), newest)?;
+    owner.settle()
+}

@@ -62,12 +62,16 @@ impl MountInputs {
         let id = parts.volume.id;
         let mut view = VolumeView::read(cluster.as_ref(), id).await?;
         let volume = view.volume.clone();
+        let is_from_copy = cluster.reads_copy();
         // Read the epoch of the last restore before listing the records. If metad is restored later, the next renewal
         // of the lease detects that.
         let began_anew = cluster.began_anew();
         let records = Arc::new(
             records_for_recovery(cluster.as_ref(), &parts.media, &parts.dir, &volume).await?,
         );
+        if is_from_copy || cluster.reads_copy() {
+            block_in_place(|| check_copy(parts, &volume, &records))?;
+        }
         let backends = backends_of(parts, home);
         // Ask after the records were listed, so that no rollback can lie unnoticed between the volume and its records.
         let (listed, rollback_epoch) = tokio::join!(
@@ -204,6 +208,36 @@ impl MountInputs {
             recovered,
         })
     }
+}
+
+/// Fails if this client has pushed datafiles that the copy at the second home lacks. Recovery would take them for
+/// released, and delete local copies that may be the last ones. Blocking.
+fn check_copy(
+    parts: &SessionParts,
+    volume: &Volume,
+    records: &[EncodingRecord],
+) -> Result<(), MountError> {
+    let is_unknown = |name: &DatafileName| {
+        name.stage == Stage::Pushed
+            && name.id > volume.head.datafile
+            && records.iter().all(|record| record.datafile != name.id)
+    };
+    // A copy that knows of a later writer or of a rollback is not behind this client.
+    let is_last_writer =
+        volume.epoch <= parts.client_file.epoch() && !parts.media.exists(&parts.dir.followed());
+    if !is_last_writer
+        || !local_names(&parts.media, &parts.dir)?
+            .iter()
+            .any(is_unknown)
+    {
+        return Ok(());
+    }
+    Err(MountError::Metad {
+        step: "recover the volume",
+        reason: MetadError::NoQuorum(
+            "the copy at the second home lacks the last pushes of this machine".to_owned(),
+        ),
+    })
 }
 
 /// Recovers the state directory. Its unpushed work is kept aside if the facts say so, or if the tail reaches further.
