@@ -3,7 +3,7 @@
 use super::album::Album;
 use super::household::{HomeLayout, Household};
 use super::image::{ALL_DISKS, DATA_DISKS, Image, SYSTEM_DISK, advised_command};
-use super::machine::{INIT, Machine, Site, join};
+use super::machine::{INIT, Machine, Site};
 use qsfs_jepsen_tests::lab::LabHost::{Ams, Par};
 use qsfs_jepsen_tests::wait::holds;
 use qsfs_jepsen_tests::{wait_for, wait_for_success};

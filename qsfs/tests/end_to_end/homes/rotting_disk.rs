@@ -156,6 +156,11 @@ fn damage_beyond_repair_takes_the_command_of_its_message() {
             fs::remove_file(path).unwrap();
         }
         damage(&find(&home, end).pop().unwrap(), true);
+        let is_recovery = start.contains("recover");
+        if is_recovery {
+            // A node repairs its log by itself if its saved state happens to have the damaged entries.
+            fs::remove_dir_all(home.dir().join("data/metad/state")).unwrap();
+        }
         let log = site.base().join("ams.log");
         fs::write(&log, "").unwrap();
         home.power_on();
@@ -165,7 +170,6 @@ fn damage_beyond_repair_takes_the_command_of_its_message() {
             command.map(str::to_owned).ok_or(said.clone())
         });
         // A state directory is set aside while its mount is stopped. A recovery restarts the node by itself.
-        let is_recovery = start.contains("recover");
         if !is_recovery {
             home.power_off();
         }
