@@ -41,7 +41,9 @@ impl MixedSoak {
     fn discard_stranded(&self, at: usize) {
         let state = self.machines[at].state.display();
         wait_for("the mount to confirm all that is left", || {
-            self.qsfs(format_args!("cache discard --state-dir {state} --apply"));
+            self.qsfs(format_args!(
+                "cache discard --state-dir {state} --accept-loss --apply"
+            ));
             let synced = self.qsfs(format_args!(
                 "sync {} --allow-degraded",
                 self.machines[at].dir.display()
