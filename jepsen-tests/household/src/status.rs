@@ -86,6 +86,7 @@ pub(crate) enum BackendState {
 #[derive(Debug, Deserialize)]
 pub(crate) struct QuorumStatus {
     pub(crate) leader: String,
+    pub(crate) applied: u64,
 }
 
 #[derive(Debug, Deserialize)]

@@ -84,6 +84,9 @@ impl Owner {
             for status in statuses.iter().flatten() {
                 has_acted = has_acted || self.act_on(status, pauses.len() < PAUSES.len() / 2)?;
             }
+            if !has_acted && pauses.len() < PAUSES.len() / 2 {
+                has_acted = self.take_over_without_leader(&statuses);
+            }
             let is_settled = !has_acted
                 && statuses
                     .iter()
@@ -327,6 +330,17 @@ impl Owner {
             }
         }
         Ok(has_bought)
+    }
+
+    /// Takes over at the server that knows most, if all say that there is no leader.
+    fn take_over_without_leader(&mut self, statuses: &[Option<Status>]) -> bool {
+        let answers = self.servers.iter().zip(statuses);
+        let known: Vec<_> = answers
+            .filter_map(|(name, status)| Some((*name, status.as_ref()?)))
+            .collect();
+        let newest = known.iter().max_by_key(|(_, status)| status.quorum.applied);
+        let is_stuck = known.iter().all(|(_, status)| status.has("NO_QUORUM"));
+        newest.is_some_and(|&(name, _)| is_stuck && self.take_over(name, ""))
     }
 
     /// Goes back to the safe state if the names of the files are lost, and otherwise gives up what cannot be read.
