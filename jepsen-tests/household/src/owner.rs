@@ -6,6 +6,8 @@
 mod accidents;
 mod advice;
 mod judge;
+mod procedures;
+mod rescue;
 
 pub(crate) use accidents::Disks;
 pub(crate) use judge::Without;

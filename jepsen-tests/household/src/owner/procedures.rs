@@ -1,0 +1,201 @@
+//! The procedures of the manual for machines, disks and writers that are lost.
+
+use super::{LAPTOP, Owner, PHOTOS};
+use crate::household::{MINUTE, Name};
+use crate::kernel::ProcessId;
+use crate::status::{BackendState, BackendStatus, Status};
+use crate::violation::{Verdict, Violation};
+
+pub(super) const SPARE_MOUNT_POINT: &str = "/mnt/spare";
+
+impl Owner {
+    /// Follows "Reinstall a machine", also if it was the only one, or "A machine is lost with its disks".
+    pub(super) fn reinstall(&mut self, name: Name) -> Verdict {
+        if name == LAPTOP {
+            // Its set-up fails while a home writes in its place, and is then repeated when nobody does.
+            self.switch_on(LAPTOP);
+            return Ok(());
+        }
+        let Some(&other) = self.running_servers().first() else {
+            let line = self.prepare_recovery(name);
+            self.household.must(name, &line)?;
+            return self.finish_recovery(name);
+        };
+        if self.main == name {
+            self.household.must(other, "takeover --apply")?;
+            self.main = other;
+        }
+        if self
+            .household
+            .must(self.main, "metad members")?
+            .contains(name)
+        {
+            self.household.must(
+                self.main,
+                &format!("--local-admin metad remove {name} --apply"),
+            )?;
+        }
+        match self.join(name) {
+            // It cannot mount while the volume is unreadable. The status leads on from there.
+            Err(Violation::Refused { output, .. })
+                if output.contains("the mount did not start") =>
+            {
+                Ok(())
+            }
+            joined => joined,
+        }
+    }
+
+    /// Switches a reinstalled machine on, and returns the command that recovers the metadata from its disks.
+    pub(crate) fn prepare_recovery(&mut self, name: Name) -> String {
+        self.household.machine(name).services.clear();
+        self.household.power_on(name);
+        let (machine, address) = (&self.household.machines[name], self.household.address(name));
+        let disks: Vec<&str> = machine
+            .hardware
+            .disks
+            .iter()
+            .map(|(_, at)| at.as_str())
+            .collect();
+        let kits: Vec<String> = self
+            .kits
+            .values()
+            .map(|kit| format!("--kit {kit}"))
+            .collect();
+        let (disks, kits, location) = (disks.join(" "), kits.join(" "), machine.location);
+        format!(
+            "recover --from-backends {disks} {kits} --location {location} --advertise {address}:7400 --apply"
+        )
+    }
+
+    /// Gives a recovered cluster its disks back, and mounts the volumes.
+    pub(crate) fn finish_recovery(&mut self, name: Name) -> Verdict {
+        self.blank.remove(name);
+        // The recovered node listens on all addresses.
+        let options = self.server_options(name).replace("--listen", "--advertise");
+        self.household.set_up(name, &format!("join {options}"))?;
+        self.mount_further_volumes(name);
+        Ok(())
+    }
+
+    /// Follows "Replace a disk", and retires the backends that will not return.
+    pub(super) fn replace_dead_disks(&mut self, leader: Name, status: &Status) -> Verdict<bool> {
+        if let Some((id, name, at)) = self.replaced_disks.pop() {
+            self.household.must(
+                name,
+                &format!("backend replace {id} {at}/qsfs=15GiB --apply"),
+            )?;
+            return Ok(true);
+        }
+        let mut has_acted = false;
+        let absent = status
+            .backends
+            .iter()
+            .filter(|backend| backend.state == BackendState::Other);
+        for backend in absent.filter(|backend| self.dead_backends.contains(&backend.id)) {
+            let id = backend.id;
+            // The retirement is refused until the shards are rebuilt.
+            self.household.run(
+                leader,
+                &format!("--local-admin backend give-up {id} --apply"),
+            );
+            has_acted |= self
+                .household
+                .run(
+                    leader,
+                    &format!("--local-admin backend retire {id} --apply"),
+                )
+                .is_ok();
+        }
+        Ok(has_acted)
+    }
+
+    /// Lets the disks of the homes that have a limit hold more.
+    pub(super) fn buy_room(&mut self, status: &Status) -> Verdict<bool> {
+        let mut has_bought = false;
+        for (name, limit) in std::mem::take(&mut self.disk_limits) {
+            let own = |backend: &&BackendStatus| {
+                backend.node == name && backend.state == BackendState::Up
+            };
+            for backend in status
+                .backends
+                .iter()
+                .filter(own)
+                .filter(|_| !limit.is_empty())
+            {
+                self.household.must(
+                    name,
+                    &format!("backend resize {} 15GiB --apply", backend.id),
+                )?;
+                has_bought = true;
+            }
+        }
+        Ok(has_bought)
+    }
+
+    /// Restarts the machine whose mount a text names as `HOST:PID`.
+    pub(super) fn restart_named(&mut self, text: &str) -> Verdict<bool> {
+        let named = self
+            .machines()
+            .into_iter()
+            .find(|name| text.contains(&format!(" {name}:")));
+        if let Some(name) = named {
+            self.shut_down(name)?;
+            self.switch_on(name);
+        }
+        Ok(named.is_some())
+    }
+
+    /// Follows "The client machine is lost", if no machine writes a volume.
+    pub(super) fn free_volume(&mut self, volume: Name) -> Verdict<bool> {
+        if !self.volumes.contains(&volume) || !self.writers(volume).is_empty() {
+            return Ok(false);
+        }
+        let (machine, state) = (self.main, "/var/tmp/once");
+        let mount = self.mount_for_a_while(
+            machine,
+            &format!("{volume} --takeover --state-dir {state}"),
+            volume,
+        );
+        self.household.stop(machine, mount)?;
+        let _ = std::fs::remove_dir_all(self.household.path(machine, state));
+        Ok(true)
+    }
+
+    /// Starts a further mount of a volume, and waits for it. The judge decides whether it matters if that fails.
+    pub(super) fn mount_for_a_while(
+        &mut self,
+        machine: Name,
+        options: &str,
+        volume: Name,
+    ) -> ProcessId {
+        std::fs::create_dir_all(self.household.path(machine, SPARE_MOUNT_POINT))
+            .expect("creating a mount point");
+        let line = format!(
+            "mount {options} {SPARE_MOUNT_POINT} --foreground --kit {}",
+            self.kits[volume]
+        );
+        self.household.note(format_args!("{machine}# qsfs {line}"));
+        let mount = self.household.start(machine, &line);
+        let _ = self.household.wait_for(2 * MINUTE, "a mount", |household| {
+            !household.kernel.is_running(mount)
+                || household.files(machine, SPARE_MOUNT_POINT).is_some()
+        });
+        mount
+    }
+
+    /// Restarts a laptop that should write but does not. The manual says so for mounts that are not at a home.
+    pub(super) fn restart_idle_mounts(&mut self, status: &Status) -> Verdict<bool> {
+        let is_idle = self.writes_on_laptop
+            && (self.writers(PHOTOS).len() != 1
+                || status
+                    .volumes
+                    .iter()
+                    .any(|volume| volume.name == PHOTOS && volume.writer.is_none()));
+        if is_idle {
+            self.shut_down(LAPTOP)?;
+            self.switch_on(LAPTOP);
+        }
+        Ok(is_idle)
+    }
+}

@@ -1,0 +1,142 @@
+//! How the owner gets back the work that a takeover or a recovery has left behind. They look only where a finding
+//! says.
+
+use super::judge::Found;
+use super::procedures::SPARE_MOUNT_POINT;
+use super::{Owner, Without, mount_point};
+use crate::household::Name;
+use crate::status::{Status, between};
+use crate::violation::Verdict;
+
+/// The owner gives up what so many exports in a row have left out.
+const EXPORTS_MAX: u32 = 4;
+const RESCUED: &str = "/var/rescued";
+/// The exit code of an export that lacks something.
+const INCOMPLETE: i32 = 3;
+
+impl Owner {
+    /// Follows "Stranded data".
+    pub(super) fn rescue_stranded(&mut self, volume: Name, text: &str) -> Verdict<bool> {
+        let host = between(text, "only on ", ",").and_then(|host| {
+            self.machines()
+                .into_iter()
+                .find(|name| host.starts_with(name))
+        });
+        let client = between(text, "(client ", ",").unwrap_or_default();
+        let (machine, source, discarded) = match (host, between(text, ", in ", " (client")) {
+            (Some(host), Some(dir)) if !self.has_client(host, dir, client) => {
+                let line = format!(
+                    "--local-admin cache discard --volume {volume} --client {client} --apply"
+                );
+                return Ok(self.household.run(self.main, &line).is_ok());
+            }
+            // Its mount is starting, and will send the changes.
+            _ if text.contains("mount the volume there again") => return Ok(false),
+            (Some(host), Some(dir)) => (
+                host,
+                format!("--state-dir {dir}"),
+                format!("--state-dir {dir}"),
+            ),
+            _ => (
+                self.main,
+                format!("--kit {}", self.kits[volume]),
+                format!("--volume {volume}"),
+            ),
+        };
+        let target = self.household.path(machine, RESCUED);
+        let _ = std::fs::remove_dir_all(&target);
+        let export = self
+            .household
+            .run(machine, &format!("cache export {source} --to {RESCUED}"));
+        if !matches!(export.code, Some(0 | INCOMPLETE)) {
+            return Ok(false);
+        }
+        let mut rescued = Found::new();
+        for epoch in std::fs::read_dir(target).into_iter().flatten().flatten() {
+            rescued.extend(self.photos_in(&epoch.path(), "an export")?);
+        }
+        if !self.copy_back(volume, &rescued)? {
+            return Ok(false);
+        }
+        self.incomplete_exports += u32::from(!export.is_ok());
+        let option = match self.incomplete_exports {
+            _ if export.is_ok() => "",
+            // The missing disks may still be searched or repaired.
+            ..EXPORTS_MAX => return Ok(false),
+            _ => "--accept-loss",
+        };
+        self.incomplete_exports = 0;
+        Ok(self
+            .household
+            .run(
+                machine,
+                &format!("cache discard {discarded} {option} --apply"),
+            )
+            .is_ok())
+    }
+
+    /// Whether a state directory is still that of this client. A reinstalled machine has a new one at the same path.
+    fn has_client(&self, host: Name, dir: &str, client: &str) -> bool {
+        let settings = std::fs::read_to_string(self.household.path(host, dir).join("client.toml"));
+        settings.is_ok_and(|text| text.contains(client))
+    }
+
+    /// Mounts and extracts the state that a takeover has set aside, copies what the volume lacks, and discards it.
+    pub(super) fn rescue_set_aside(&mut self, volume: Name, status: &Status) -> Verdict<bool> {
+        let machine = self.main;
+        let mut states = status.volumes.iter().filter(|found| found.name == volume);
+        let Some(state) = states.find_map(|found| Some(found.set_aside.as_ref()?.state)) else {
+            return Ok(false);
+        };
+        let mount = self.mount_for_a_while(machine, &format!("{volume}@{state}"), volume);
+        let mut rescued = self.photos_at(machine, SPARE_MOUNT_POINT, &self.photos(volume))?;
+        self.household.stop(machine, mount)?;
+        let mut lacking = self.photos(volume);
+        lacking.retain(|name| !rescued.contains(name));
+        let (absent, _) = self.extract(
+            &format!("--state {state}"),
+            volume,
+            Without::Nothing,
+            lacking.clone(),
+        )?;
+        rescued.extend(lacking.into_iter().filter(|name| !absent.contains(name)));
+        if !self.copy_back(volume, &rescued)? {
+            return Ok(false);
+        }
+        // The command discards the states of all volumes.
+        let is_last = status
+            .volumes
+            .iter()
+            .rfind(|found| found.set_aside.is_some())
+            .is_some_and(|found| found.name == volume);
+        Ok(is_last
+            && self
+                .household
+                .run(machine, "takeover --discard-newer --apply")
+                .is_ok())
+    }
+
+    /// Copies those of the rescued photos to their volume that it lacks. Returns whether they are there and pushed.
+    fn copy_back(&mut self, volume: Name, rescued: &Found) -> Verdict<bool> {
+        let [writer] = self.writers(volume)[..] else {
+            return Ok(false);
+        };
+        let mut wanted = self.photos(volume);
+        wanted.retain(|name| rescued.contains(name));
+        let present = self.photos_at(writer, &mount_point(volume), &wanted)?;
+        wanted.retain(|name| !present.contains(name));
+        self.household
+            .note(format_args!("{writer} gets {wanted:?} back"));
+        self.rescues += wanted.len();
+        for name in &wanted {
+            // The volume may have a part of the photo.
+            self.household
+                .files(writer, &mount_point(volume))
+                .map(|mut files| files.remove(name));
+            if !self.store(writer, name) {
+                return Ok(false);
+            }
+        }
+        Ok(self.push(writer, volume, true))
+    }
+}
