@@ -68,6 +68,8 @@ pub struct Owner {
     pub(crate) survives_a_home: bool,
     /// Whether the disks may hold two histories, or the cluster may not know of a loss yet.
     is_in_doubt: bool,
+    /// The photos that the owner has got from exports and former states, since all was last in order.
+    rescued: judge::Found,
     /// How many exports have left something out since the last discard.
     incomplete_exports: u32,
     /// How many photos the owner has had to copy back into a volume.
@@ -100,6 +102,7 @@ impl Owner {
             takes_advised_policy: true,
             survives_a_home: false,
             is_in_doubt: false,
+            rescued: judge::Found::new(),
             incomplete_exports: 0,
             rescues: 0,
         }

@@ -170,6 +170,7 @@ impl Owner {
     pub(super) fn judge_volumes(&mut self) -> Verdict {
         for volume in self.volumes.clone() {
             let (writer, at) = (self.writer(volume)?, mount_point(volume));
+            self.copy_back(volume)?;
             self.demand_at(writer, &at, self.photos(volume))?;
             if !self.push(writer, volume, false) {
                 self.household.wait(MINUTE);
@@ -178,6 +179,7 @@ impl Owner {
             }
             self.demand(volume, Without::Nothing, self.photos(volume))?;
         }
+        self.rescued.clear();
         self.judge_promises()
     }
 

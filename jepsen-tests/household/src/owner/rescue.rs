@@ -1,7 +1,6 @@
 //! How the owner gets back the work that a takeover or a recovery has left behind. They look only where a finding
 //! says.
 
-use super::judge::Found;
 use super::procedures::SPARE_MOUNT_POINT;
 use super::{Owner, Without, mount_point};
 use crate::household::Name;
@@ -51,13 +50,11 @@ impl Owner {
         if !matches!(export.code, Some(0 | INCOMPLETE)) {
             return Ok(false);
         }
-        let mut rescued = Found::new();
         for epoch in std::fs::read_dir(target).into_iter().flatten().flatten() {
-            rescued.extend(self.photos_in(&epoch.path(), "an export")?);
+            let found = self.photos_in(&epoch.path(), "an export")?;
+            self.rescued.extend(found);
         }
-        if !self.copy_back(volume, &rescued)? {
-            return Ok(false);
-        }
+        self.copy_back(volume)?;
         self.incomplete_exports += u32::from(!export.is_ok());
         let option = match self.incomplete_exports {
             _ if export.is_ok() => "",
@@ -100,9 +97,8 @@ impl Owner {
             lacking.clone(),
         )?;
         rescued.extend(lacking.into_iter().filter(|name| !absent.contains(name)));
-        if !self.copy_back(volume, &rescued)? {
-            return Ok(false);
-        }
+        self.rescued.extend(rescued);
+        self.copy_back(volume)?;
         // The command discards the states of all volumes.
         let is_last = status
             .volumes
@@ -116,27 +112,25 @@ impl Owner {
                 .is_ok())
     }
 
-    /// Copies those of the rescued photos to their volume that it lacks. Returns whether they are there and pushed.
-    fn copy_back(&mut self, volume: Name, rescued: &Found) -> Verdict<bool> {
-        let [writer] = self.writers(volume)[..] else {
-            return Ok(false);
-        };
+    /// Copies those of the rescued photos to their volume that it lacks, if it can be written now.
+    pub(super) fn copy_back(&mut self, volume: Name) -> Verdict {
         let mut wanted = self.photos(volume);
-        wanted.retain(|name| rescued.contains(name));
+        wanted.retain(|name| self.rescued.contains(name));
+        let (&[writer], false) = (&self.writers(volume)[..], wanted.is_empty()) else {
+            return Ok(());
+        };
         let present = self.photos_at(writer, &mount_point(volume), &wanted)?;
         wanted.retain(|name| !present.contains(name));
         self.household
             .note(format_args!("{writer} gets {wanted:?} back"));
-        self.rescues += wanted.len();
         for name in &wanted {
             // The volume may have a part of the photo.
             self.household
                 .files(writer, &mount_point(volume))
                 .map(|mut files| files.remove(name));
-            if !self.store(writer, name) {
-                return Ok(false);
-            }
+            self.rescues += usize::from(self.store(writer, name));
         }
-        Ok(self.push(writer, volume, true))
+        self.push(writer, volume, true);
+        Ok(())
     }
 }
