@@ -5,6 +5,9 @@
 //! [`Life`] are drawn from a seed, or are one of the scripted [`cases`]. `docs/internals/testing.md` says how to run
 //! them.
 
+// Only the tests of this project use the crate, so it promises no API.
+#![doc(hidden)]
+
 mod album;
 pub mod cases;
 mod files;
