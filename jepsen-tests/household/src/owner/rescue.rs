@@ -24,10 +24,7 @@ impl Owner {
         let client = between(text, "(client ", ",").unwrap_or_default();
         let (machine, source, discarded) = match (host, between(text, ", in ", " (client")) {
             (Some(host), Some(dir)) if !self.has_client(host, dir, client) => {
-                let line = format!(
-                    "--local-admin cache discard --volume {volume} --client {client} --apply"
-                );
-                return Ok(self.household.run(self.main, &line).is_ok());
+                return Ok(self.end_report(volume, client));
             }
             // Its mount is starting, and will send the changes.
             _ if text.contains("mount the volume there again") => return Ok(false),
@@ -50,6 +47,10 @@ impl Owner {
         if !matches!(export.code, Some(0 | INCOMPLETE)) {
             return Ok(false);
         }
+        // A known fault: a report can outlive its data.
+        if host.is_some() && export.text().contains("nothing to export") {
+            return Ok(self.end_report(volume, client));
+        }
         for epoch in std::fs::read_dir(target).into_iter().flatten().flatten() {
             let found = self.photos_in(&epoch.path(), "an export")?;
             self.rescued.extend(found);
@@ -70,6 +71,13 @@ impl Owner {
                 &format!("cache discard {discarded} {option} --apply"),
             )
             .is_ok())
+    }
+
+    /// Ends the finding about a client that has nothing to export. That deletes nothing.
+    fn end_report(&mut self, volume: Name, client: &str) -> bool {
+        let line =
+            format!("--local-admin cache discard --volume {volume} --client {client} --apply");
+        self.household.run(self.main, &line).is_ok()
     }
 
     /// Whether a state directory is still that of this client. A reinstalled machine has a new one at the same path.
