@@ -69,9 +69,7 @@ impl MountInputs {
         let records = Arc::new(
             records_for_recovery(cluster.as_ref(), &parts.media, &parts.dir, &volume).await?,
         );
-        if is_from_copy || cluster.reads_copy() {
-            block_in_place(|| check_copy(parts, &volume, &records))?;
-        }
+        check_copy(parts, is_from_copy, &volume, &records)?;
         let backends = backends_of(parts, home);
         // Ask after the records were listed, so that no rollback can lie unnoticed between the volume and its records.
         let (listed, rollback_epoch) = tokio::join!(
@@ -211,12 +209,16 @@ impl MountInputs {
 }
 
 /// Fails if this client has pushed datafiles that the copy at the second home lacks. Recovery would take them for
-/// released, and delete local copies that may be the last ones. Blocking.
+/// released, and delete local copies that may be the last ones. `was_copy` says whether the volume came from there.
 fn check_copy(
     parts: &SessionParts,
+    was_copy: bool,
     volume: &Volume,
     records: &[EncodingRecord],
 ) -> Result<(), MountError> {
+    if !was_copy && !parts.cluster.reads_copy() {
+        return Ok(());
+    }
     let is_unknown = |name: &DatafileName| {
         name.stage == Stage::Pushed
             && name.id > volume.head.datafile
@@ -226,7 +228,7 @@ fn check_copy(
     let is_last_writer =
         volume.epoch <= parts.client_file.epoch() && !parts.media.exists(&parts.dir.followed());
     if !is_last_writer
-        || !local_names(&parts.media, &parts.dir)?
+        || !block_in_place(|| local_names(&parts.media, &parts.dir))?
             .iter()
             .any(is_unknown)
     {
