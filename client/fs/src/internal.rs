@@ -10,3 +10,4 @@ pub use crate::namespace::extents::LOST_DATAFILE;
 pub use crate::namespace::feed::{FeedPosition, KnownPaths, PathEvent, PositionError};
 pub use crate::namespace::fragments::Fragment;
 pub use crate::namespace::owners::{OwnedTree, Owners, QUEUE_END_SLOT, QUEUE_SLOT, QueueState};
+pub use crate::namespace::renaming::RenamableRecord;

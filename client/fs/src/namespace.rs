@@ -31,6 +31,7 @@ mod plan_context;
 mod quotas;
 mod read;
 mod references;
+pub(crate) mod renaming;
 mod repair;
 mod rows;
 mod snapshots;
