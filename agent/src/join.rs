@@ -174,6 +174,7 @@ impl PendingJoin {
                         data,
                     };
                     disk.take_over(&former, claimant, &backend).await?;
+                    disk.report_tails(client, former.id).await?;
                     is_taken_over = true;
                 }
                 self.notices.push(fate);

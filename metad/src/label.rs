@@ -197,6 +197,14 @@ impl ClusterLabel {
         self.apply_changes(state);
     }
 
+    /// Notes that a recovery starts from this label, and whether it has read every backend.
+    #[doc(hidden)]
+    pub fn set_recovered(&mut self, has_read_all_backends: bool) {
+        let mut state = self.state();
+        state.set_recovered(has_read_all_backends);
+        self.apply_changes(state);
+    }
+
     /// Gives a volume the segments of its tail that are on the disks, so that its next writer applies them.
     #[doc(hidden)]
     pub fn set_found_tail(

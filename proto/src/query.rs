@@ -132,6 +132,7 @@ pub enum Query {
     Locations {
         volume: VolumeId,
     },
+    Breaks(VolumeId),
 }
 
 impl Query {
@@ -144,6 +145,7 @@ impl Query {
             Self::Records { .. } => "records",
             Self::Tombstones { .. } => "tombstones",
             Self::Forks(_) => "forks",
+            Self::Breaks(_) => "breaks",
             Self::StoredStripes { .. } => "stored_stripes",
             Self::Offsite { .. } => "offsite",
             Self::Locations { .. } => "locations",
@@ -226,4 +228,5 @@ pub enum Answer {
     Forks(VolumeForks),
     Offsite(crate::internal::OffsiteStatus),
     Locations(crate::internal::VolumeLocations),
+    Breaks(crate::internal::VolumeBreaks),
 }

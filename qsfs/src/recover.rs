@@ -172,6 +172,7 @@ fn prepare(
         Decision::Apply => {
             let file = work_dir.clear_scratch()?.join("backup");
             label.set_unrecorded(plan.unrecorded());
+            label.set_recovered(unread.all().is_empty());
             write_backup(&label, plan, history, &file)?;
             Ok(Some(RecoveredState {
                 file,

@@ -8,17 +8,20 @@
 //! read, so the size of the disk does not matter; the delay of deletions never becomes shorter unasked.
 
 use crate::AgentError;
-use crate::backends::hosted::{self, BackendMarker, MARKER_FILE, PIECES_DIR};
+use crate::backends::hosted::{self, BackendMarker, MARKER_FILE, PIECES_DIR, TAILS_DIR};
 use crate::backends::notes::RejoinFile;
 use crate::backends::tails::sweep::restored_epoch;
 use crate::config::{AgentConfig, AgentDir, HostedConfig};
 use crate::metad::claims::Claimant;
 use crate::scrub::presence;
-use qsfs_proto::api::{Backend, Intent, LABEL_FILE, MetadError};
+use qsfs_proto::api::{Backend, Intent, LABEL_FILE, MetadError, Mutation};
 use qsfs_proto::client::MetadClient;
 use qsfs_proto::clock::format_utc;
+use qsfs_proto::internal::VolumeSegment;
 use qsfs_proto::units;
-use qsfs_zstor::id::{ClusterId, DatafileId, VolumeId};
+use qsfs_tail::internal::StoredTailFile;
+use qsfs_zstor::id::{BackendId, ClusterId, DatafileId, VolumeId};
+use std::collections::BTreeSet;
 use std::fmt::Write as _;
 use std::fs::{self, File, TryLockError};
 use std::path::{Path, PathBuf};
@@ -91,6 +94,40 @@ impl ReturningDisk {
 
     pub(crate) fn namespace(&self) -> &str {
         &self.marker.namespace
+    }
+
+    /// Tells metad which segments with entries this disk has. Without the system disk, no mount can report their changes.
+    pub(crate) async fn report_tails(
+        &self,
+        client: &MetadClient,
+        backend: BackendId,
+    ) -> Result<(), MetadError> {
+        let mut segments = Vec::new();
+        for volume in client.volumes().await? {
+            let mut files =
+                StoredTailFile::open_all(&self.dir.join(TAILS_DIR), volume.id).unwrap_or_default();
+            files.retain(|file| {
+                let reader = file.reader.as_ref();
+                file.segment.epoch.0 < client.began_anew()
+                    && reader.is_none_or(|reader| reader.frames(0).next().is_some())
+            });
+            let ids = BTreeSet::from_iter(files.iter().map(|file| file.segment));
+            segments.extend(ids.into_iter().map(|id| VolumeSegment {
+                volume: volume.id,
+                id,
+            }));
+        }
+        if segments.is_empty() {
+            return Ok(());
+        }
+        match client
+            .mutate(Mutation::ReportTails { backend, segments })
+            .await
+        {
+            // Older metadata nodes keep no such tails, and the notice of the command must do.
+            Ok(_) | Err(MetadError::Invalid(_)) => Ok(()),
+            Err(error) => Err(error),
+        }
     }
 
     /// Refuses a directory that a process has open.

@@ -127,7 +127,8 @@ struct StateView {
     /// The volumes whose tails a backend holds.
     tails: BTreeMap<BackendId, Vec<Volume>>,
     segments: BTreeMap<qsfs_zstor::id::VolumeId, Vec<TailSegment>>,
-    stranded: BTreeMap<qsfs_zstor::id::VolumeId, Vec<StrandedReport>>,
+    /// The epoch of the last break of each volume, and the reports of its clients.
+    stranded: BTreeMap<qsfs_zstor::id::VolumeId, (qsfs_zstor::id::Epoch, Vec<StrandedReport>)>,
     mirrors: BTreeMap<qsfs_zstor::id::VolumeId, Vec<MirrorReport>>,
     unrecorded: BTreeMap<qsfs_zstor::id::VolumeId, u64>,
     unsearched: Vec<Backend>,
@@ -283,7 +284,8 @@ fn state_view(state: &State<&Rows>, now_ms: u64) -> Result<StateView, KvError> {
         );
         safe_state_findings.insert(volume.id, safe_state::find(state, &volume)?);
         segments.insert(volume.id, state.tail(volume.id)?.log.segments);
-        stranded.insert(volume.id, state.stranded_reports(volume.id)?);
+        let last_break = state.breaks(volume.id)?.last_epoch();
+        stranded.insert(volume.id, (last_break, state.stranded_reports(volume.id)?));
         mirrors.insert(volume.id, state.mirror_reports(volume.id)?);
         unrecorded.insert(volume.id, state.unrecorded(volume.id)?);
         let totals = state.volume_totals(volume.id)?;
@@ -658,9 +660,6 @@ fn find_in_volume(
     if let Some(report) = present_report(volume, view) {
         findings::check_snapshots(volume, report, found);
     }
-    let reports = state.stranded.get(&volume.id).into_iter().flatten();
-    let mounts = view.shared_mounts.of(volume);
-    found.extend(reports.filter_map(|report| stranded::find(volume, &mounts, report, now_ms)));
     let reports = state.mirrors.get(&volume.id).into_iter().flatten();
     found.extend(reports.flat_map(|report| mirrors::find(volume, report, now_ms)));
     found.extend(
@@ -671,6 +670,19 @@ fn find_in_volume(
             .flatten()
             .cloned(),
     );
+    let (last_break, reports) = &state.stranded[&volume.id];
+    let (of_breaks, others): (Vec<_>, Vec<_>) = reports.iter().partition(|report| {
+        // The queue of write-behind has the epoch 0.
+        (1..last_break.0).contains(&report.data.epoch.0)
+    });
+    let mounts = view.shared_mounts.of(volume);
+    let find = |report| stranded::find(volume, &mounts, report, now_ms);
+    stranded::join(
+        volume.name.as_str(),
+        of_breaks.into_iter().filter_map(find).collect(),
+        found,
+    );
+    found.extend(others.into_iter().filter_map(find));
 }
 
 /// Explains that the writer of the volume is fenced, if it is. Such a writer can no longer report that itself.

@@ -21,6 +21,7 @@ mod access_rules;
 pub mod audit;
 pub(crate) mod authority;
 pub mod backends;
+mod breaks;
 pub mod changes;
 #[doc(hidden)]
 pub(crate) mod choices;
@@ -616,6 +617,15 @@ fn mutate<K: Kv>(
             position,
             missing,
         } => retention::fallback::fall_back(state, *volume, *position, missing, now_ms),
+        Mutation::RetireKeys {
+            volume,
+            epoch,
+            count,
+        } => breaks::retire_keys(state, (*volume, *epoch), *count),
+        Mutation::RetainBranch { volume, page } => {
+            retention::left_branch::retain(state, *volume, page, now_ms)
+        }
+        Mutation::ReportTails { backend, segments } => forks::note_tails(state, *backend, segments),
         Mutation::SettleFork {
             volume,
             journal,

@@ -54,6 +54,7 @@ pub(super) const fn may_answer(query: &Query) -> bool {
             | Query::Tail(_)
             | Query::SetAsideTail { .. }
             | Query::Retention(_)
+            | Query::Breaks(_)
             | Query::History { .. }
             | Query::StateRecords { .. }
             | Query::ListStateRecords { .. }

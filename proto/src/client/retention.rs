@@ -3,8 +3,9 @@
 
 use super::{MetadClient, wrong_answer};
 use crate::api::{AuditEvent, MetadError, RetainedState, Retention, Volume};
+use crate::internal::{UnrecordedBreaks, VolumeBreaks};
 use crate::query::{Answer, Query};
-use qsfs_zstor::id::VolumeId;
+use qsfs_zstor::id::{Epoch, VolumeId};
 use std::sync::Arc;
 
 impl MetadClient {
@@ -40,6 +41,39 @@ impl MetadClient {
             Err(MetadError::Invalid(_)) => Ok(Retention::default()),
             Err(error) => Err(error),
         }
+    }
+
+    /// Reads the breaks of a volume. Those that older metadata nodes have not recorded are inferred.
+    #[doc(hidden)]
+    pub async fn breaks(&self, id: VolumeId) -> Result<VolumeBreaks, MetadError> {
+        match self.ask(Query::Breaks(id)).await {
+            Ok(Answer::Breaks(breaks)) => return Ok(breaks),
+            Ok(_) => return Err(wrong_answer()),
+            Err(MetadError::Invalid(_)) => {}
+            Err(error) => return Err(error),
+        }
+        let retention = self.retention(id).await?;
+        let volume = self.volume_by_id(id).await?;
+        let mut known = UnrecordedBreaks {
+            restart: Epoch(self.began_anew()),
+            rollback: retention.rollback_epoch,
+            set_aside: None,
+        };
+        // Only a state that is set aside holds datafiles without a date for their release. A copy has no status.
+        if retention.held_datafiles > 0 && retention.all_freed_ms.is_none() {
+            known.set_aside = match self.reads_copy() {
+                true => Some((0, known.rollback)),
+                false => {
+                    let mut volumes = self.status().await?.volumes.into_iter();
+                    let found = volumes.find(|one| one.name == volume.name.as_str());
+                    let aside = found.and_then(|one| one.set_aside);
+                    aside.map(|aside| (aside.state, Epoch(aside.epoch)))
+                }
+            };
+        }
+        let mut breaks = VolumeBreaks::default();
+        breaks.add_unrecorded(&volume, known);
+        Ok(breaks)
     }
 
     /// Reads all retained states of a volume, oldest first.

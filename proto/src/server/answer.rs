@@ -66,6 +66,7 @@ impl GrpcService {
                 Answer::Volumes(volumes)
             }
             Query::Tail(volume) => Answer::Tail(service.tail(volume).await?),
+            Query::Breaks(volume) => Answer::Breaks(self.retention()?.breaks(volume)?),
             Query::Forks(volume) => Answer::Forks(self.retention()?.forks(volume)?),
             Query::StoredStripes { volume, datafiles } => {
                 Answer::Records(self.retention()?.stored_stripes(volume, &datafiles)?)

@@ -136,6 +136,8 @@ pub(super) fn permit_mutation(
         | Mutation::SetHandover { volume, .. }
         | Mutation::SetStranded { volume, .. }
         | Mutation::SettleFork { volume, .. }
+        | Mutation::RetainBranch { volume, .. }
+        | Mutation::RetireKeys { volume, .. }
         | Mutation::SetLabelSecret { volume, .. }
         | Mutation::SetAccessRule { volume, .. }
         | Mutation::ScheduleDrills { volume, .. }
@@ -156,6 +158,7 @@ pub(super) fn permit_mutation(
         | Mutation::GiveUpBackend { .. }
         | Mutation::ClaimStorage(_)
         | Mutation::ClaimBackend(_)
+        | Mutation::ReportTails { .. }
         | Mutation::RegisterAgent { .. }
         | Mutation::RegisterBackend { .. } => Allowed::Agent,
         // An agent can only suspect damage, and never end that suspicion.
@@ -215,6 +218,7 @@ pub(super) fn permit_query(caller: &PeerIdentity, query: &Query) -> Result<(), M
         Query::VolumeById(volume)
         | Query::Tail(volume)
         | Query::Forks(volume)
+        | Query::Breaks(volume)
         | Query::StoredStripes { volume, .. }
         | Query::Offsite { volume }
         | Query::Locations { volume }

@@ -1,9 +1,9 @@
 //! The part of a metad service that answers for retained states and the audit log.
 
 use super::CallError;
-use crate::api::{AuditEvent, RetainedState, Retention, VolumeTail};
+use crate::api::{AuditEvent, MetadError, RetainedState, Retention, VolumeTail};
 use crate::identity::PeerIdentity;
-use crate::internal::VolumeForks;
+use crate::internal::{VolumeBreaks, VolumeForks};
 use async_trait::async_trait;
 use qsfs_zstor::id::{DatafileId, Stream, VolumeId};
 use qsfs_zstor::record::EncodingRecord;
@@ -43,6 +43,12 @@ pub trait RetentionService: Send + Sync {
         _state: Option<u64>,
     ) -> Result<VolumeTail, CallError> {
         Ok(VolumeTail::default())
+    }
+
+    /// Reads the breaks of a volume.
+    #[doc(hidden)]
+    fn breaks(&self, _volume: VolumeId) -> Result<VolumeBreaks, CallError> {
+        Err(MetadError::Invalid("this node records no breaks".into()).into())
     }
 
     /// Reads the forks that takeovers have made in a volume.

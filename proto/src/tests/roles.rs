@@ -190,6 +190,9 @@ table!(mutations: Mutation;
         Mutation::ReportMirror { volume: own(), report: Default::default(), forget: true };
     Mutation::SetStranded { .. } => VOLUME,
         Mutation::SetStranded { volume: own(), client: qsfs_zstor::id::ClientId::from_bytes([1; 16]), data: None };
+    Mutation::RetireKeys { .. } => VOLUME, Mutation::RetireKeys { volume: own(), epoch: Epoch(1), count: 1 };
+    Mutation::RetainBranch { .. } => VOLUME, Mutation::RetainBranch { volume: own(), page: Default::default() };
+    Mutation::ReportTails { .. } => AGENTS, Mutation::ReportTails { backend: BackendId(1), segments: vec![] };
     Mutation::SettleFork { .. } => VOLUME,
         Mutation::SettleFork { volume: own(), journal: DatafileId(1), discard: true };
     Mutation::SetHandover { .. } => VOLUME, Mutation::SetHandover { volume: own(), handover: None };
@@ -273,6 +276,7 @@ table!(queries: Query;
         Query::RenewCertificate(KeyRequest::new().unwrap().csr_pem().to_owned());
     Query::CertificateLife => MEMBERS, Query::CertificateLife;
     Query::Tail(_) => DATA, Query::Tail(own());
+    Query::Breaks(_) => DATA, Query::Breaks(own());
     Query::Forks(_) => DATA, Query::Forks(own());
     Query::StoredStripes { .. } => DATA, Query::StoredStripes { volume: own(), datafiles: vec![] };
     Query::Offsite { .. } => DATA, Query::Offsite { volume: own() };

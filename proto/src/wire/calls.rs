@@ -1,11 +1,14 @@
 //! Wire forms of requests, answers, errors and session frames.
 
 use super::types::check_shard;
-use super::{Wire, WireError, pb, required, wire_oneof, wire_struct};
+use super::{Wire, WireError, pb, required, wire_enum, wire_oneof, wire_struct};
 use crate::api::{
     AgentOrder, AgentReport, Applied, JoinGrant, JoinRequest, MetadError, Mutation, RebuildJob,
 };
-use crate::internal::{Homes, JoinPreview, PreviewRequest, VolumeFork, VolumeForks};
+use crate::internal::{
+    BranchPage, BreakKind, Homes, JoinPreview, PreviewRequest, VolumeBreak, VolumeBreaks,
+    VolumeFork, VolumeForks,
+};
 use crate::query::{Answer, Query};
 use crate::server::RequestId;
 use crate::watch::{Change, WatchRequest};
@@ -46,9 +49,45 @@ wire_struct!(VolumeFork {
     common,
     stranded,
     successors,
-    is_continued
+    is_continued,
+    tail,
+    state
 });
-wire_struct!(VolumeForks { forks, unsearched });
+wire_struct!(VolumeForks {
+    forks,
+    unsearched,
+    set_aside
+});
+wire_struct!(BranchPage {
+    journal,
+    head,
+    epoch,
+    datafiles,
+    records,
+    is_last
+});
+wire_struct!(VolumeBreak {
+    epoch,
+    kind,
+    head,
+    tail,
+    left_state,
+    left_head,
+    left_tail,
+    is_kept
+});
+wire_struct!(VolumeBreaks {
+    breaks,
+    retired_keys
+});
+wire_enum!(BreakKind {
+    Takeover,
+    FallBack,
+    Rollback,
+    Restore,
+    Recovery,
+    MirrorRecovery
+});
 wire_struct!(Homes {
     main,
     is_copy,
@@ -130,6 +169,9 @@ wire_oneof!(Mutation in mutation;
         SetStorageLimit = SetStorageLimit { volume, limit_bytes },
         SetMainLocation = SetMainLocation { location },
         ReportMirror = ReportMirror { volume, report, forget },
+        RetireKeys = RetireKeys { volume, epoch, count },
+        RetainBranch = RetainBranch { volume, page },
+        ReportTails = ReportTails { backend, segments },
         SettleFork = SettleFork { volume, journal, discard },
         FallBack = FallBack { volume, position, missing },
         DiscardSetAside = DiscardSetAside { volume },
@@ -171,7 +213,7 @@ wire_oneof!(Query in query;
     }
     values {
         Volume, VolumeById, RemoveMember, TransferLeader, RenewCertificate, Report, Tail, Retention,
-        LeaseHolder, Forks,
+        LeaseHolder, Forks, Breaks,
     }
     units {
         Volumes, Backends, BackendFacts, Agents, Status, Members, Settings, Tokens, CertificateLife,
@@ -185,7 +227,7 @@ wire_oneof!(Answer in answer;
         Volume, Volumes, Records, Backends, BackendFacts, Agents, BackendShards, Placement, Status,
         Members, Settings, Tokens, Certificate, CertificateLife, RemovedVolumes, FencedClients,
         Processes, Clients, WebTicket, Tail, Retention, History, Audit, LeaseHolder, HasRetention,
-        Skipped, AccessRules, StorageLimits, Offsite, Homes, Forks, Locations,
+        Skipped, AccessRules, StorageLimits, Offsite, Homes, Forks, Locations, Breaks,
     }
     units { Done }
 );

@@ -13,10 +13,10 @@ use crate::api::{
     TokenInfo, UploadReport, Verdict, Volume, VolumeSettings, VolumeTail,
 };
 use crate::internal::{
-    AbsentTails, BackendClaim, DatafileSpan, DiskCheck, DiskCondition, DiskWitness, MirrorReport,
-    OffsiteStatus, PositionOrder, SafeState, SetAsideStatus, StorageClaim, StorageKind,
-    SurvivingState, VolumeCapacity, VolumeFork, VolumeForks, VolumeLocations, VolumeSegment,
-    VolumeStorage,
+    AbsentTails, BackendClaim, BranchPage, BreakKind, DatafileSpan, DiskCheck, DiskCondition,
+    DiskWitness, MirrorReport, OffsiteStatus, PositionOrder, SafeState, SetAsideStatus,
+    StorageClaim, StorageKind, SurvivingState, VolumeBreak, VolumeBreaks, VolumeCapacity,
+    VolumeFork, VolumeForks, VolumeLocations, VolumeSegment, VolumeStorage,
 };
 use crate::query::{Answer, Query};
 use crate::server::{CallError, RequestId};
@@ -651,9 +651,41 @@ arb_struct!(VolumeFork {
     common,
     stranded,
     successors,
-    is_continued
+    is_continued,
+    tail,
+    state
 });
-arb_struct!(VolumeForks { forks, unsearched });
+arb_struct!(VolumeForks {
+    forks,
+    unsearched,
+    set_aside
+});
+arb_struct!(BranchPage {
+    journal,
+    head,
+    epoch,
+    datafiles,
+    records,
+    is_last
+});
+arb_struct!(VolumeBreak {
+    epoch,
+    kind,
+    head,
+    tail,
+    left_state,
+    left_head,
+    left_tail,
+    is_kept
+});
+arb_struct!(VolumeBreaks {
+    breaks,
+    retired_keys
+});
+arb_enum!(BreakKind:
+    |_| Self::Takeover, |_| Self::FallBack, |_| Self::Rollback,
+    |_| Self::Restore, |_| Self::Recovery, |_| Self::MirrorRecovery
+);
 arb_struct!(SafeState {
     time_ms,
     newer_bytes,
@@ -856,6 +888,9 @@ arb_enum!(Mutation:
     },
     |r| Self::RequireKeyProof { volume: Arb::arb(r), required: Arb::arb(r) },
     |r| Self::SetAccessRule { volume: Arb::arb(r), name: Arb::arb(r), value: Arb::arb(r) },
+    |r| Self::RetireKeys { volume: Arb::arb(r), epoch: Arb::arb(r), count: Arb::arb(r) },
+    |r| Self::RetainBranch { volume: Arb::arb(r), page: Arb::arb(r) },
+    |r| Self::ReportTails { backend: Arb::arb(r), segments: Arb::arb(r) },
     |r| Self::SettleFork { volume: Arb::arb(r), journal: Arb::arb(r), discard: Arb::arb(r) },
     |r| Self::FallBack { volume: Arb::arb(r), position: Arb::arb(r), missing: Arb::arb(r) },
     |r| Self::DiscardSetAside { volume: Arb::arb(r) },
@@ -932,6 +967,7 @@ arb_enum!(Query:
     |r| Self::AccessRules { volume: Arb::arb(r), names: Arb::arb(r) },
     |r| Self::StorageLimits { volume: Arb::arb(r) },
     |r| Self::Forks(Arb::arb(r)),
+    |r| Self::Breaks(Arb::arb(r)),
     |r| Self::StoredStripes { volume: Arb::arb(r), datafiles: Arb::arb(r) },
     |r| Self::Offsite { volume: Arb::arb(r) },
     |r| Self::Locations { volume: Arb::arb(r) },
@@ -968,6 +1004,7 @@ arb_enum!(Answer:
     |r| Self::LeaseHolder(Arb::arb(r)),
     |r| Self::HasRetention(Arb::arb(r)),
     |r| Self::Forks(Arb::arb(r)),
+    |r| Self::Breaks(Arb::arb(r)),
     |r| Self::Homes(crate::internal::Homes { main: Arb::arb(r), is_copy: Arb::arb(r), changed_ms: Arb::arb(r) }),
     |r| Self::AccessRules(Arb::arb(r)),
     |r| Self::Offsite(Arb::arb(r)),

@@ -4,6 +4,7 @@ mod access;
 mod agent;
 mod audit;
 pub(crate) mod backend;
+pub(crate) mod breaks;
 pub(crate) mod custody;
 mod error;
 pub(crate) mod forks;

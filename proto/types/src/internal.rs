@@ -1,8 +1,9 @@
 //! What the other crates of QSFS need from this one. It is not offered to other programs, and may change at any time.
 
 pub use crate::api::backend::{DiskCondition, PUT_OFF_MAX};
+pub use crate::api::breaks::{BreakKind, UnrecordedBreaks, VolumeBreak, VolumeBreaks};
 pub use crate::api::custody::BackendClaim;
-pub use crate::api::forks::{VolumeFork, VolumeForks};
+pub use crate::api::forks::{BranchPage, VolumeFork, VolumeForks};
 pub use crate::api::homes::Homes;
 pub use crate::api::join_preview::{JoinPreview, PreviewRequest};
 pub use crate::api::mirror::{MIRROR_CHECK_EVERY_MS, MirrorReport};

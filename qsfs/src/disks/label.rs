@@ -74,6 +74,8 @@ pub(super) async fn retained_states(
     let _ = fs::remove_file(file);
     let first_newer = known.newer.first().map_or(u64::MAX, |first| first.number);
     states.retain(|state| state.number < first_newer);
-    states.extend(known.newer);
+    states.extend(known.newer.into_iter().chain(known.stranded));
+    states.sort_by_key(|state| state.number);
+    states.dedup_by_key(|state| state.number);
     Ok(states)
 }

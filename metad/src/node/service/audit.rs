@@ -321,6 +321,9 @@ fn describe<K: Kv>(
         | Mutation::SetTailLog { .. }
         | Mutation::SetHandover { .. }
         | Mutation::SetLabelSecret { .. }
+        | Mutation::RetireKeys { .. }
+        | Mutation::RetainBranch { .. }
+        | Mutation::ReportTails { .. }
         | Mutation::SetAccessRule { .. }
         | Mutation::ClaimStorage(_)
         | Mutation::SetKeyVerifier { .. }

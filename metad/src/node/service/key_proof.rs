@@ -48,6 +48,7 @@ fn lease_use<'a>(
         | Mutation::AbandonStripes { volume, epoch, .. }
         | Mutation::RotateKey { volume, epoch, .. }
         | Mutation::SetLabelSecret { volume, epoch, .. }
+        | Mutation::RetireKeys { volume, epoch, .. }
         | Mutation::SetKeyVerifier { volume, epoch, .. }
         | Mutation::ReportRewrite { volume, epoch, .. } => {
             Some((*volume, LeaseUse::Write(Some(*epoch))))
@@ -83,6 +84,8 @@ fn lease_use<'a>(
         | Mutation::SetHandover { .. }
         | Mutation::ReportMirror { .. }
         | Mutation::SettleFork { .. }
+        | Mutation::RetainBranch { .. }
+        | Mutation::ReportTails { .. }
         | Mutation::SetStranded { .. }
         | Mutation::ScheduleDrills { .. }
         | Mutation::RecordDrill { .. }

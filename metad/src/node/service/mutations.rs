@@ -196,6 +196,9 @@ fn describe(mutation: &Mutation) -> (&'static str, Ids<'_>) {
         Mutation::FenceClients { .. } => ("fence_clients", Ids::default()),
         Mutation::ControlRepairs(_) => ("control_repairs", Ids::default()),
         Mutation::SetRetention { volume, .. } => ("set_retention", of_volume(volume)),
+        Mutation::RetireKeys { volume, epoch, .. } => ("retire_keys", of_writer(volume, epoch)),
+        Mutation::RetainBranch { volume, .. } => ("retain_branch", of_volume(volume)),
+        Mutation::ReportTails { backend, .. } => ("report_tails", of_backend(backend)),
         Mutation::SettleFork { volume, .. } => ("settle_fork", of_volume(volume)),
         Mutation::FallBack { volume, .. } => ("fall_back", of_volume(volume)),
         Mutation::DiscardSetAside { volume } => ("discard_set_aside", of_volume(volume)),
@@ -451,8 +454,7 @@ impl Service {
             ))
             .into());
         }
-        let mut forks = self.read(|state| state.forks())?.into_iter();
-        if forks.any(|fork| fork.stranded_journal().is_some() && fork.backends.contains(&backend)) {
+        if self.read(|state| state.has_unretained_branch(backend))? {
             let text = format!(
                 "backend {backend} has stranded data; export and discard it first, as `qsfs status` says"
             );

@@ -40,6 +40,7 @@ fn danger<K: Kv>(state: &State<K>, mutation: &Mutation) -> Result<Option<&'stati
         Mutation::RegisterAgent { .. }
         | Mutation::RegisterBackend { .. }
         | Mutation::ClaimBackend(_)
+        | Mutation::ReportTails { .. }
         | Mutation::ClaimStorage(_)
         | Mutation::SwapShard { .. } => (true, "act as an agent"),
         Mutation::SetBackendIntent { intent, .. } => (*intent != Intent::Serve, "remove a backend"),
@@ -120,6 +121,8 @@ fn danger<K: Kv>(state: &State<K>, mutation: &Mutation) -> Result<Option<&'stati
         | Mutation::ScheduleDrills { .. }
         | Mutation::RecordDrill { .. }
         | Mutation::SettleFork { .. }
+        | Mutation::RetainBranch { .. }
+        | Mutation::RetireKeys { .. }
         | Mutation::RequestSnapshot { .. }
         | Mutation::ReportMirror { .. }
         | Mutation::SetStranded { .. } => (false, ""),

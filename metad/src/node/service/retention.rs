@@ -7,7 +7,7 @@ use async_trait::async_trait;
 use qsfs_proto::api::{AuditEvent, MetadError, RetainedState, Retention, Verdict, VolumeTail};
 use qsfs_proto::client::PAGE_MAX;
 use qsfs_proto::identity::PeerIdentity;
-use qsfs_proto::internal::VolumeForks;
+use qsfs_proto::internal::{VolumeBreaks, VolumeForks};
 use qsfs_proto::server::{CallError, RecordPage, RetentionService};
 use qsfs_zstor::id::{DatafileId, Stream, VolumeId};
 use qsfs_zstor::record::EncodingRecord;
@@ -52,6 +52,10 @@ impl RetentionService for Service {
             });
         }
         Ok(tail)
+    }
+
+    fn breaks(&self, volume: VolumeId) -> Result<VolumeBreaks, CallError> {
+        self.read(|state| state.breaks(volume))
     }
 
     fn forks(&self, volume: VolumeId) -> Result<VolumeForks, CallError> {

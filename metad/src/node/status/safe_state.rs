@@ -66,7 +66,7 @@ pub(super) fn find<K: Kv>(state: &State<K>, volume: &Volume) -> Result<Vec<Findi
         };
         let text = format!(
             "the takeover of {} has set the latest changes aside. They are in the state {name}@{}, which needs the \
-             disks that were missing then. Repairs may not protect all of it, so copy what you need soon{undone}",
+             disks that were missing then. Mount it, or export its newer files with the kit{undone}",
             format_utc(aside.time_ms),
             aside.number
         );

@@ -3,11 +3,13 @@
 use crate::state::State;
 use crate::state::kv::{Kv, KvError};
 use crate::state::stranded::StrandedReport;
+use qsfs_metad_state::internal::Fork;
 use qsfs_proto::api::{Backend, Verdict, Volume};
 use qsfs_proto::clock::format_utc;
+use qsfs_proto::internal::BreakKind;
 use qsfs_proto::status::{Finding, FindingKind, SharedMountStatus, StatusVerdict};
 use qsfs_proto::units;
-use qsfs_zstor::id::Epoch;
+use qsfs_zstor::id::{DatafileId, Epoch};
 use std::collections::BTreeSet;
 
 /// `mounts` are the running shared mounts of the volume.
@@ -51,51 +53,92 @@ pub(super) fn find(
     report.is_stranded(volume).then_some(found)
 }
 
+/// Describes a stranded branch on the disks.
+fn describe_fork<K: Kv>(
+    state: &State<K>,
+    fork: &Fork,
+    journal: DatafileId,
+) -> Result<Finding, KvError> {
+    let volume = state.volume(fork.volume)?;
+    let (name, what) = match &volume {
+        Some(volume) => (
+            volume.name.to_string(),
+            format!("{} may lack changes", volume.name),
+        ),
+        None => (
+            fork.volume.to_string(),
+            "a volume that this cluster does not have has files".to_owned(),
+        ),
+    };
+    let breaks = state.breaks(fork.volume)?;
+    let left = breaks
+        .at(fork.epoch)
+        .filter(|left| left.head == fork.head());
+    let after = format_utc(fork.copy_ms);
+    let kind = left.map(|left| left.kind);
+    let which = match kind {
+        Some(BreakKind::Restore) => {
+            format!("that were pushed after the restored backup of {after}")
+        }
+        Some(BreakKind::Recovery) => "that the last recovery has not used".to_owned(),
+        _ if journal == fork.head().datafile => {
+            format!("that the losing side of a takeover has made after {after}")
+        }
+        _ => format!("that the losing side of a takeover has pushed after {after}"),
+    };
+    let place = match left.filter(|left| left.is_kept) {
+        Some(left) => format!("You can mount them as {name}@{}, and", left.left_state),
+        None => {
+            let mut holding = state.backends()?;
+            holding.retain(|backend| fork.backends.contains(&backend.id));
+            let locations =
+                BTreeSet::from_iter(holding.iter().map(|backend| backend.location.to_string()));
+            format!(
+                "They are on the disks at {}, and are not repaired yet.",
+                Vec::from_iter(locations).join(" and ")
+            )
+        }
+    };
+    let restarted_s = state.restarted_at_s()?;
+    let other_way = match volume.is_some_and(|volume| volume.epoch.0 == restarted_s) {
+        true if kind == Some(BreakKind::Restore) => {
+            ", and so does a mount on the former writer, or a new `qsfs recover --from-backends`"
+        }
+        true => ", and so does a mount on the former writer, because nobody has written since",
+        false => "",
+    };
+    let text = format!(
+        "{what} {which} (state journal-{journal}). {place} `qsfs cache export --kit KIT --to DIR` gets them \
+         back{other_way}. Older files free no space until `qsfs cache discard --volume {name}`"
+    );
+    Ok(Finding::new(
+        FindingKind::DataStranded,
+        name,
+        StatusVerdict::Warning,
+        text,
+    ))
+}
+
+/// Makes one finding of all that breaks have left of a volume: its state that is set aside, its branches on the disks,
+/// and the `reports` of its former writers. The first of these gives the finding its kind.
+pub(super) fn join(name: &str, reports: Vec<Finding>, found: &mut Vec<Finding>) {
+    let mut parts = Vec::new();
+    for kind in [FindingKind::StateSetAside, FindingKind::DataStranded] {
+        parts.extend(found.extract_if(.., |one| one.subject == name && one.is(kind)));
+    }
+    found.extend(parts.into_iter().chain(reports).reduce(|mut all, part| {
+        all.text = format!("{}. Also, {}", all.text, part.text);
+        all
+    }));
+}
+
 /// Reports what the losing side of a takeover has pushed, and the search for it.
 pub(super) fn find_in_forks<K: Kv>(state: &State<K>) -> Result<Vec<Finding>, KvError> {
     let mut found = Vec::new();
     for fork in state.forks()? {
-        let Some(journal) = fork.stranded_journal() else {
-            continue;
-        };
-        let (name, what) = match state.volume(fork.volume)? {
-            Some(volume) => (
-                volume.name.to_string(),
-                format!("{} may lack changes", volume.name),
-            ),
-            None => (
-                fork.volume.to_string(),
-                "a volume that this cluster does not have has files".to_owned(),
-            ),
-        };
-        let restarted_s = state.restarted_at_s()?;
-        let other_way = match state
-            .volume(fork.volume)?
-            .is_some_and(|volume| volume.epoch.0 == restarted_s)
-        {
-            true => ", and so does a mount on the former writer, because nobody has written since",
-            false => "",
-        };
-        let holding = state
-            .backends()?
-            .into_iter()
-            .filter(|backend| fork.backends.contains(&backend.id));
-        let locations: BTreeSet<_> = holding
-            .map(|backend| backend.location.to_string())
-            .collect();
-        let text = format!(
-            "{what} that the losing side of a takeover has pushed after {} (state journal-{journal}). They are on the \
-             disks at {}, and are not repaired. `qsfs cache export --kit KIT --to DIR` gets them back{other_way}. \
-             Older files free no space until `qsfs cache discard --volume {name}`",
-            format_utc(fork.copy_ms),
-            Vec::from_iter(locations).join(" and ")
-        );
-        found.push(Finding::new(
-            FindingKind::DataStranded,
-            name,
-            StatusVerdict::Warning,
-            text,
-        ));
+        if let Some(journal) = fork.stranded_journal() {
+            found.push(describe_fork(state, &fork, journal)?);
+        }
     }
     let searched = state
         .unsearched_backends()?
@@ -104,7 +147,7 @@ pub(super) fn find_in_forks<K: Kv>(state: &State<K>) -> Result<Vec<Finding>, KvE
     let ids: Vec<_> = searched.map(|backend| backend.id.to_string()).collect();
     if !ids.is_empty() {
         let text = format!(
-            "these disks may have changes that the last takeover has left behind: {}",
+            "these disks may have changes that the last takeover or restore has left behind: {}",
             ids.join(", ")
         );
         found.push(Finding::new(

@@ -71,7 +71,8 @@ impl<K: Kv> State<K> {
             former_members.insert(member.name, member.id);
         }
         former_members.retain(|_, id| *id != new.member.id);
-        self.restart_cluster(now_ms / 1_000, 0, |_| new.member)?;
+        self.start_again(now_ms / 1_000, 0, |_| new.member)?;
+        self.record_start(qsfs_types::internal::BreakKind::Recovery)?;
         self.put_row(
             key(),
             &ReplacedAuthority {

@@ -37,6 +37,7 @@ pub use crate::compat::command::*;
 /// Level 16: terms have ids, and the stores on each backend are counted.
 /// A volume whose policy names no location stays at its own locations.
 /// Under any policy, writers can push to the last backend that has room.
+/// Breaks are recorded, and the losing side of a takeover becomes a retained state.
 pub const FEATURE_LEVEL: u32 = 16;
 
 /// A command with its time and its request, as proposed to the log.
@@ -180,7 +181,12 @@ impl Command {
             Self::NoteLocations(_) | Self::Mutation(Mutation::SetLocations { .. }) => 16,
             Self::SetTimeBack(_) => 10,
             Self::AllowLastBackend | Self::Mutation(Mutation::ReportContents { .. }) => 16,
-            Self::BeginTerm { .. } => 16,
+            Self::BeginTerm { .. }
+            | Self::Mutation(
+                Mutation::RetireKeys { .. }
+                | Mutation::RetainBranch { .. }
+                | Mutation::ReportTails { .. },
+            ) => 16,
             Self::Mutation(Mutation::AcceptLoss { .. } | Mutation::ReportUnrecorded { .. }) => 15,
             Self::Mutation(Mutation::RecoverVolume { .. } | Mutation::SetOffsiteWithin { .. }) => {
                 15

@@ -1,8 +1,10 @@
-//! Keeps what the losing side of a takeover has pushed, until its owner discards it.
+//! Keeps what the losing side of a takeover has pushed, until its owner discards it. A restore, and a recovery that
+//! could not read all backends, have such a side too.
 //!
 //! ```text
 //! takeover: a fork for each volume -> the leader searches each backend for unknown stripes
-//!     -> a journal among them: stranded -> settled, because it is discarded or the volume has its changes
+//!     -> a journal among them, or a tail that an agent reports: stranded -> the writer makes a retained state of it
+//!     -> settled, because it is discarded or the volume has its changes
 //!     -> all backends are searched: the stripes are deleted or forgotten
 //! ```
 //!
@@ -15,8 +17,11 @@ use super::kv::{Kv, KvError, RowKey};
 use super::row::{Key, Table};
 use super::settings::single;
 use super::tombstones::{self, Tombstone};
-use super::{ApplyCommandError, State};
-use qsfs_types::api::{Applied, Backend, Head, Intent, MetadError, Verdict, Volume};
+use super::{ApplyCommandError, State, breaks, retention};
+use qsfs_types::api::{
+    Applied, Backend, Head, Intent, MetadError, SEGMENTS_MAX, TailSegment, Verdict, Volume,
+};
+use qsfs_types::internal::{BreakKind, VolumeBreak, VolumeSegment};
 use qsfs_zstor::id::{BackendId, DatafileId, Epoch, Stream, VolumeId};
 use qsfs_zstor::record::{EncodingRecord, ShardState};
 use serde::{Deserialize, Serialize};
@@ -84,6 +89,11 @@ impl Fork {
         (self.newest > self.settled).then_some(self.newest.1)
     }
 
+    /// The head that both sides have.
+    pub const fn head(&self) -> Head {
+        self.head
+    }
+
     fn is_stranded(&self) -> bool {
         self.stranded_journal().is_some()
     }
@@ -130,7 +140,7 @@ fn stored_places(record: &EncodingRecord) -> impl Iterator<Item = (BackendId, u3
     stored.map(|(shard, index)| (shard.backend, index))
 }
 
-/// Notes a takeover that has just started the cluster again. `volumes` are as they were before.
+/// Notes that the cluster has just started again from a state that may not be its newest. `volumes` are as they were before.
 pub(super) fn begin<K: Kv>(state: &mut State<K>, volumes: &[Volume]) -> Result<(), KvError> {
     let search = ForkSearch {
         epoch: Epoch(state.restarted_at_s()?),
@@ -229,6 +239,67 @@ fn note_stripe<K: Kv>(
     Ok(())
 }
 
+/// Notes the segments on a disk that has not been back since the last break. Those that the volume has not continued
+/// make the branch stranded, even if it has no journal.
+pub(super) fn note_tails<K: Kv>(
+    state: &mut State<K>,
+    backend: BackendId,
+    segments: &[VolumeSegment],
+) -> Result<Applied, ApplyCommandError> {
+    let unsearched = state.unsearched_backends()?;
+    if unsearched.iter().all(|one| one.id != backend) {
+        return Ok(Applied::Done);
+    }
+    for &VolumeSegment { volume, id } in segments {
+        let mut forks = state.forks_of(volume)?.into_iter();
+        let fork = forks.find(|fork| (fork.former_epoch..fork.epoch).contains(&id.epoch));
+        let Some(mut fork) = fork else { continue };
+        let Some(known) = state.recorded_breaks(volume)?.at(fork.epoch).cloned() else {
+            continue;
+        };
+        let is_set_aside = |one: &TailSegment| one.id == id && !known.left_tail.contains(one);
+        if known.tail.contains(&id)
+            || state
+                .set_aside_segments(volume, None)?
+                .iter()
+                .any(is_set_aside)
+        {
+            continue;
+        }
+        breaks::update_one(state, volume, known, |one| {
+            add_member(&mut one.left_tail, id, backend)
+        })?;
+        if !fork.is_stranded() {
+            // Without a later journal, the branch ends with the newest one that is known.
+            fork.newest = fork.newest.max((id.epoch, fork.head.datafile));
+            fork.settled = JournalAge::default();
+        }
+        fork.backends.insert(backend);
+        state.put_row(fork.key(), &fork);
+    }
+    Ok(Applied::Done)
+}
+
+fn add_member(tail: &mut Vec<TailSegment>, id: qsfs_types::api::SegmentId, backend: BackendId) {
+    let at = tail.partition_point(|segment| segment.id < id);
+    match tail.get_mut(at).filter(|segment| segment.id == id) {
+        Some(segment) if segment.members.contains(&backend) => {}
+        Some(segment) => segment.members.push(backend),
+        None => tail.insert(
+            at,
+            TailSegment {
+                id,
+                members: vec![backend],
+                required: false,
+                acknowledged: None,
+                last_sequence: None,
+            },
+        ),
+    }
+    // The newest segments continue the newest journal.
+    tail.drain(..tail.len().saturating_sub(SEGMENTS_MAX));
+}
+
 /// Notes a committed record. A journal of the losing side shows that the volume continues that history.
 pub(super) fn note_committed<K: Kv>(
     state: &mut State<K>,
@@ -253,6 +324,7 @@ pub(super) fn note_committed<K: Kv>(
             None => continue,
         }
         state.put_row(fork.key(), &fork);
+        release_if_settled(state, &fork, state.log_time_ms()?)?;
         if fork.successors == [record.datafile] {
             remove_settled(state, state.log_time_ms()?)?;
         }
@@ -267,19 +339,32 @@ pub(super) fn settle<K: Kv>(
     discard: bool,
     now_ms: u64,
 ) -> Result<Applied, ApplyCommandError> {
-    let Some(mut fork) = state
-        .forks_of(volume)?
-        .into_iter()
-        .find(|fork| fork.newest.1 == journal)
-    else {
+    // Several branches can end with one journal if they have only tails.
+    let forks = state.forks_of(volume)?.into_iter();
+    let ending = forks.filter(|fork| fork.newest.1 == journal);
+    let Some(mut fork) = ending.min_by_key(|fork| !fork.is_stranded()) else {
         let text = "that stranded data; more of it may have been found, so export it again";
         return Err(MetadError::NotFound(text.into()).into());
     };
     fork.settled = fork.settled.max(fork.newest);
     fork.is_discarded = discard;
     state.put_row(fork.key(), &fork);
+    release_if_settled(state, &fork, now_ms)?;
     remove_settled(state, now_ms)?;
     Ok(Applied::Done)
+}
+
+fn release_if_settled<K: Kv>(
+    state: &mut State<K>,
+    fork: &Fork,
+    now_ms: u64,
+) -> Result<(), KvError> {
+    match state.recorded_breaks(fork.volume)?.at(fork.epoch) {
+        Some(left) if !fork.is_stranded() && (left.is_kept || !left.left_tail.is_empty()) => {
+            retention::left_branch::release(state, fork.volume, left, now_ms)
+        }
+        _ => Ok(()),
+    }
 }
 
 /// A backend that is not searched yet may have a newer journal, which needs the stripes of the earlier ones.
@@ -337,6 +422,15 @@ impl<K: Kv> State<K> {
     #[doc(hidden)]
     pub fn taken_over_at_ms(&self) -> Result<Option<u64>, KvError> {
         let start = Epoch(self.restarted_at_s()?);
+        for volume in self.kept_volumes()? {
+            let breaks = self.recorded_breaks(volume.id)?;
+            if breaks
+                .at(start)
+                .is_some_and(|one| one.kind != BreakKind::Takeover)
+            {
+                return Ok(None);
+            }
+        }
         let search = self.row::<ForkSearch>(&search_key())?;
         Ok(search
             .filter(|search| search.epoch == start)
@@ -351,6 +445,59 @@ impl<K: Kv> State<K> {
 
     fn forks_of(&self, volume: VolumeId) -> Result<Vec<Fork>, KvError> {
         self.rows(&single(&format!("fork-{volume}-")))
+    }
+
+    /// Returns the break that has left the branch with this newest journal, if that branch may become a retained state.
+    /// Until the volume has gone on, the former writer may still commit its datafiles under their ids.
+    pub(super) fn break_to_retain(
+        &self,
+        volume: VolumeId,
+        journal: DatafileId,
+    ) -> Result<Option<VolumeBreak>, KvError> {
+        let mut forks = self.forks_of(volume)?.into_iter();
+        let is_it =
+            |fork: &Fork| fork.stranded_journal() == Some(journal) && !fork.successors.is_empty();
+        let breaks = self.breaks(volume)?;
+        Ok(forks.find(is_it).map(|fork| {
+            let recorded = breaks.at(fork.epoch).filter(|one| one.head == fork.head);
+            recorded
+                .cloned()
+                .unwrap_or_else(|| VolumeBreak::new(fork.epoch, BreakKind::Takeover, fork.head))
+        }))
+    }
+
+    /// The numbers of the states that stranded branches have, or are just getting.
+    pub(super) fn stranded_states(&self, volume: VolumeId) -> Result<Vec<u64>, KvError> {
+        let mut breaks = self.recorded_breaks(volume)?.breaks;
+        breaks.retain(|one| one.left_state != 0 && !one.kind.is_rollback());
+        if !breaks.is_empty() {
+            let forks = self.forks_of(volume)?;
+            breaks.retain(|one| {
+                forks
+                    .iter()
+                    .any(|fork| fork.epoch == one.epoch && fork.is_stranded())
+            });
+        }
+        Ok(breaks.iter().map(|one| one.left_state).collect())
+    }
+
+    /// Whether a backend has stranded data that no drain would move, because it has no records.
+    #[doc(hidden)]
+    pub fn has_unretained_branch(&self, backend: BackendId) -> Result<bool, KvError> {
+        for fork in self.forks()? {
+            if fork.is_stranded() && fork.backends.contains(&backend) {
+                let breaks = self.breaks(fork.volume)?;
+                let is_whole = |one: &VolumeBreak| {
+                    one.is_kept
+                        && one.left_tail.is_empty()
+                        && one.left_head.datafile == fork.newest.1
+                };
+                if !breaks.at(fork.epoch).is_some_and(is_whole) {
+                    return Ok(true);
+                }
+            }
+        }
+        Ok(false)
     }
 
     /// The backends that may hold a history which the last takeover has left behind, and which is not known yet.
@@ -440,7 +587,7 @@ impl<K: Kv> State<K> {
             .any(|fork| fork.is_stranded() || may_return(fork)))
     }
 
-    fn stranded_stripes(
+    pub(super) fn stranded_stripes(
         &self,
         volume: VolumeId,
         datafile: DatafileId,

@@ -99,13 +99,12 @@ impl<K: Kv> State<K> {
             }
         }
         let volumes = self.kept_volumes()?;
-        self.restart_cluster(now_s, drawn, |id: MetadId| MemberRow { id, ..survivor })?;
+        self.start_again(now_s, drawn, |id: MetadId| MemberRow { id, ..survivor })?;
         super::forks::begin(self, &volumes)?;
         for (volume, tail) in kept {
             self.put_row(tails::key(volume), &tail);
         }
-        self.finish_entry();
-        Ok(())
+        self.record_start(qsfs_types::internal::BreakKind::Takeover)
     }
 }
 

@@ -6,6 +6,7 @@ use super::row::{Key, Table};
 use super::settings::{Counters, single};
 use super::{ApplyCommandError, State, authority, main_location, tokens};
 use qsfs_types::api::{Applied, MetadError, Role};
+use qsfs_types::internal::{BreakKind, VolumeBreak};
 use qsfs_zstor::id::{Epoch, MetadId};
 
 /// When a cluster is restarted from a copy of its state, its ids skip this many numbers.
@@ -116,6 +117,11 @@ pub(super) fn set_address<K: Kv>(
     Ok(Applied::Done)
 }
 
+/// Only the backup that `qsfs recover` writes has this row.
+fn recovery_key() -> RowKey {
+    super::settings::single("recovered")
+}
+
 impl<K: Kv> State<K> {
     /// Makes this state that of a new cluster with a single member, after the loss of a majority or from a backup.
     ///
@@ -130,6 +136,40 @@ impl<K: Kv> State<K> {
     /// comparing its own commits with the records here. As long as a volume has exactly this epoch, nobody has written
     /// to it since the restart.
     pub fn restart_cluster(
+        &mut self,
+        now_s: u64,
+        drawn: u32,
+        member: impl FnOnce(MetadId) -> MemberRow,
+    ) -> Result<(), KvError> {
+        // Only a recovery that has read all backends knows that nothing newer is on them.
+        let has_read_all: Option<bool> = self.row(&recovery_key())?;
+        self.delete(recovery_key());
+        let volumes = self.kept_volumes()?;
+        self.start_again(now_s, drawn, member)?;
+        if has_read_all != Some(true) {
+            super::forks::begin(self, &volumes)?;
+        }
+        self.record_start(has_read_all.map_or(BreakKind::Restore, |_| BreakKind::Recovery))
+    }
+
+    /// Tells [`Self::restart_cluster`] that this state was rebuilt from the backends.
+    #[doc(hidden)]
+    pub fn set_recovered(&mut self, has_read_all_backends: bool) {
+        self.put_row(recovery_key(), &has_read_all_backends);
+    }
+
+    /// Records the last start of the cluster as a break of every volume.
+    pub(super) fn record_start(&mut self, kind: BreakKind) -> Result<(), KvError> {
+        for volume in self.kept_volumes()? {
+            let new = VolumeBreak::new(volume.epoch, kind, volume.head);
+            super::breaks::record(self, volume.id, new)?;
+        }
+        self.finish_entry();
+        Ok(())
+    }
+
+    /// The part of [`Self::restart_cluster`] that every kind of start has.
+    pub(super) fn start_again(
         &mut self,
         now_s: u64,
         drawn: u32,

@@ -44,7 +44,7 @@ pub(crate) struct PushEntry {
     /// When the first of these bytes were added. If there are none, this is the time of the change.
     pub(crate) since_ms: u64,
     pub(crate) key_id: KeyId,
-    /// The first segments of the tail before the change, each with the members on which it no longer grows.
+    /// The first segments of the tail before the change.
     pub(crate) tail: Vec<TailSegment>,
     /// Whether further steps of a rollback follow, so that the head and the records are no state yet.
     pub(crate) is_partial: bool,
@@ -67,10 +67,19 @@ impl PushEntry {
     }
 }
 
-/// Returns [`PushEntry::tail`]. A segment that grows may come to need later datafiles.
-fn ended_segments<K: Kv>(state: &State<K>, id: VolumeId) -> Result<Vec<TailSegment>, KvError> {
+/// Returns [`PushEntry::tail`]. A segment that grows may come to need later datafiles, so it is limited to the operation
+/// 0. Only the writer that continues it can find out how much of it fits.
+fn first_segments<K: Kv>(state: &State<K>, id: VolumeId) -> Result<Vec<TailSegment>, KvError> {
     let mut ended = Vec::new();
     for mut segment in state.tail(id)?.log.segments.into_iter().take(SEGMENTS_MAX) {
+        // Nodes of an older version must apply the command in the same way.
+        if state.has_term_ids()? {
+            if segment.acknowledged.is_none() && segment.last_sequence.is_none() {
+                segment.last_sequence = Some(0);
+            }
+            ended.push(segment);
+            continue;
+        }
         for member in std::mem::take(&mut segment.members) {
             if segment.acknowledged.is_some()
                 || state
@@ -162,7 +171,7 @@ pub(super) fn append<K: Kv>(
         entry.bytes_after_head =
             last.bytes_after_head + entry.added.iter().map(|(_, bytes)| bytes).sum::<u64>();
     }
-    entry.tail = ended_segments(state, id)?;
+    entry.tail = first_segments(state, id)?;
     log.append(state, id, &entry);
     Ok(())
 }

@@ -136,7 +136,7 @@ pub(super) fn commit<K: Kv>(
     state.forget_tail_before(id, epoch)?;
     if let Some(head) = head {
         check_head(state, &volume, head)?;
-        super::recovering::end(state, id)?;
+        super::recovering::end(state, id, *head)?;
         retention::volume_changed(state, id, now_ms)?;
         state.put_volume(&Volume {
             head: *head,

@@ -8,8 +8,9 @@
 
 use super::kv::{Kv, KvError, RowKey};
 use super::settings::single;
-use super::{ApplyCommandError, State, volumes};
-use qsfs_types::api::{Applied, MetadError, Mutation, Volume, VolumeSettings};
+use super::{ApplyCommandError, State, breaks, volumes};
+use qsfs_types::api::{Applied, Head, MetadError, Mutation, Volume, VolumeSettings};
+use qsfs_types::internal::{BreakKind, VolumeBreak};
 use qsfs_zstor::id::{ClientId, Epoch, VolumeId};
 use serde::{Deserialize, Serialize};
 
@@ -72,6 +73,8 @@ pub(super) fn begin<K: Kv>(
         ..known
     };
     state.put_volume(&volume);
+    let new = VolumeBreak::new(epoch, BreakKind::MirrorRecovery, volume.head);
+    breaks::record(state, id, new)?;
     state.put_row(
         key(id),
         &MirrorRecovery {
@@ -98,11 +101,20 @@ pub(super) fn check_writer<K: Kv>(
     }
 }
 
-pub(super) fn end<K: Kv>(state: &mut State<K>, volume: VolumeId) -> Result<(), KvError> {
+pub(super) fn end<K: Kv>(
+    state: &mut State<K>,
+    volume: VolumeId,
+    head: Head,
+) -> Result<(), KvError> {
     if let Some(mut row) = state.mirror_recovery(volume)?
         && row.client.take().is_some()
     {
         state.put_row(key(volume), &row);
+        breaks::update(state, volume, |one| {
+            if one.epoch == row.epoch {
+                one.head = head;
+            }
+        })?;
     }
     Ok(())
 }
@@ -134,7 +146,6 @@ mod tests {
 
     use super::*;
     use crate::testing::{MemoryCluster, VOLUME, record};
-    use qsfs_types::api::Head;
     use qsfs_zstor::id::{DatafileId, Stream};
     use qsfs_zstor::record::EncodingRecord;
 

@@ -18,6 +18,7 @@
 pub mod alarms;
 pub(super) mod fallback;
 pub mod import;
+pub(super) mod left_branch;
 mod lifetime;
 pub(super) mod redating;
 pub(super) mod rollback;
@@ -274,8 +275,8 @@ fn next_step<K: Kv>(
         _ if is_old_enough(row.oldest + 1)? => last_number_where(row.oldest..=last, is_old_enough)?,
         _ => row.oldest,
     };
-    let set_aside = state.set_aside_state(id)?;
-    let first_kept = set_aside.map_or(first_kept, |set_aside| first_kept.min(set_aside.number));
+    let left = state.first_left_state(id)?;
+    let first_kept = left.map_or(first_kept, |left| first_kept.min(left));
     Ok((first_kept > row.oldest).then_some(Step::Expire(first_kept)))
 }
 
@@ -344,12 +345,19 @@ pub(super) fn forget<K: Kv>(state: &mut State<K>, id: VolumeId) -> Result<bool, 
     state.delete(fallback::incomplete_key(id));
     state.delete(fallback::set_aside_key(id));
     state.delete(fallback::former_tail_key(id));
+    state.delete(fallback::in_tail_key(id));
     Ok(true)
 }
 
 impl<K: Kv> State<K> {
     fn retention_row(&self, id: VolumeId) -> Result<Option<VolumeRetention>, KvError> {
         self.row(&key(id))
+    }
+
+    /// The number of the oldest state that has a branch which was left behind, and that waits for its discard.
+    fn first_left_state(&self, id: VolumeId) -> Result<Option<u64>, KvError> {
+        let set_aside = self.set_aside_state(id)?.map(|state| state.number);
+        Ok(self.stranded_states(id)?.into_iter().chain(set_aside).min())
     }
 
     /// The rows of all volumes that exist or can be brought back.
@@ -454,7 +462,7 @@ impl<K: Kv> State<K> {
             )
         };
         let (first_freed_ms, all_freed_ms) = match self.held_records(id, row.next, 1)?.first() {
-            Some((until, _)) if self.set_aside_state(id)?.is_none() => (
+            Some((until, _)) if self.first_left_state(id)?.is_none() => (
                 freed_ms(row.oldest.max(*until))?,
                 freed_ms(row.oldest.max(row.held_until))?,
             ),

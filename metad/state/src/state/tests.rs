@@ -2,6 +2,7 @@
 //! Tests of `apply`: single cases, and random commands compared with a simple model.
 
 mod audit;
+mod breaks;
 mod cases;
 mod forks;
 mod model;

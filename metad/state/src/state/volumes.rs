@@ -248,6 +248,7 @@ pub(super) fn reap<K: Kv>(
         state.delete(super::locations::key(id));
         state.delete(super::unrecorded::key(id));
         state.delete(super::recovering::key(id));
+        state.delete(super::breaks::key(id));
         state.delete(super::lease_holders::key(id));
         state.delete(super::key_proofs::key(id));
         state.delete(super::storage_limits::key(id));

@@ -1,6 +1,9 @@
-//! The history that the losing side of a takeover has pushed.
+//! The branches that breaks have left behind, as a client reads them.
 
+use super::{Head, TailSegment};
 use qsfs_zstor::id::{DatafileId, Epoch};
+use qsfs_zstor::record::EncodingRecord;
+use serde::{Deserialize, Serialize};
 
 /// The place at which a takeover has continued a volume, and what the losing side has pushed after it.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -19,6 +22,10 @@ pub struct VolumeFork {
     pub successors: Vec<DatafileId>,
     /// Whether the volume still exists, and has not gone back to an earlier state since.
     pub is_continued: bool,
+    /// The segments that continue the last of the `stranded` journals.
+    pub tail: Vec<TailSegment>,
+    /// The number of the retained state that has this branch, or 0.
+    pub state: u64,
 }
 
 /// The forks of one volume.
@@ -28,4 +35,23 @@ pub struct VolumeForks {
     pub forks: Vec<VolumeFork>,
     /// The number of backends that were not searched since the last takeover, and may hold more.
     pub unsearched: u64,
+    /// The states that takeovers have set aside, the oldest first.
+    pub set_aside: Vec<VolumeFork>,
+}
+
+/// A part of the datafiles that a stranded branch uses.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct BranchPage {
+    /// The newest stranded journal, which identifies the branch.
+    pub journal: DatafileId,
+    /// The newest head of the branch that can be read.
+    pub head: Head,
+    /// The epoch of its last writer.
+    pub epoch: Epoch,
+    /// Datafiles that have a record or a tombstone.
+    pub datafiles: Vec<DatafileId>,
+    /// Records for stranded stripes.
+    pub records: Vec<EncodingRecord>,
+    /// Whether no other page follows.
+    pub is_last: bool,
 }

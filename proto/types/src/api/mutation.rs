@@ -526,6 +526,32 @@ pub enum Mutation {
         /// The parity does not fit the data shards.
         has_wrong_parity: bool,
     },
+    /// Writer: say that the present needs none of the oldest keys any more.
+    #[doc(hidden)]
+    RetireKeys {
+        /// The volume that was encrypted again.
+        volume: VolumeId,
+        /// The epoch of the writer.
+        epoch: Epoch,
+        /// The number of these keys.
+        count: u64,
+    },
+    /// Client: make a retained state of what the losing side of a takeover has pushed.
+    #[doc(hidden)]
+    RetainBranch {
+        /// The volume that has gone on without the branch.
+        volume: VolumeId,
+        /// The next datafiles of the branch.
+        page: crate::internal::BranchPage,
+    },
+    /// Agent: list the segments on a disk that has returned without the system disk of its machine.
+    #[doc(hidden)]
+    ReportTails {
+        /// The backend on that disk.
+        backend: BackendId,
+        /// Its segments that have entries.
+        segments: Vec<crate::internal::VolumeSegment>,
+    },
 }
 
 /// Result of a [`Mutation`] that was applied.

@@ -186,6 +186,9 @@ impl Target {
             };
             Mutation::ReportMirror { .. } => Harmless,
                 Mutation::ReportMirror { volume, report: Default::default(), forget: true };
+            Mutation::RetireKeys { .. } => Hits, Mutation::RetireKeys { volume, epoch, count: u64::MAX };
+            Mutation::RetainBranch { .. } => Harmless, Mutation::RetainBranch { volume, page: Default::default() };
+            Mutation::ReportTails { .. } => Refused, Mutation::ReportTails { backend, segments: vec![] };
             Mutation::SettleFork { .. } => Harmless,
                 Mutation::SettleFork { volume, journal: DatafileId(1), discard: true };
             Mutation::SetStranded { .. } => Harmless, Mutation::SetStranded { volume, client, data: None };
@@ -248,6 +251,7 @@ impl Target {
             Query::Volumes => Hits, Query::Volumes;
             Query::Records { .. } => Hits, Query::Records { volume, datafiles: vec![datafile] };
             Query::ReleasedRecord { .. } => Hits, Query::ReleasedRecord { volume, datafile };
+            Query::Breaks(_) => Hits, Query::Breaks(volume);
             Query::Forks(_) => Hits, Query::Forks(volume);
             Query::StoredStripes { .. } => Hits, Query::StoredStripes { volume, datafiles: vec![datafile] };
             Query::Offsite { .. } => Hits, Query::Offsite { volume };

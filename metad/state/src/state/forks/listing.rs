@@ -3,8 +3,10 @@
 use super::{JournalAge, age};
 use crate::state::State;
 use crate::state::kv::{Kv, KvError, after, prefix_end};
+use crate::state::retention::RecordView;
 use crate::state::row::{Key, PAGE_ROWS, Table, decode};
 use crate::state::tombstones::Tombstone;
+use qsfs_types::api::RetainedState;
 use qsfs_types::internal::{VolumeFork, VolumeForks};
 use qsfs_zstor::id::{DatafileId, Stream, VolumeId};
 use qsfs_zstor::record::EncodingRecord;
@@ -59,7 +61,7 @@ impl<K: Kv> State<K> {
     }
 
     /// Returns the meta datafiles with these ids from a table whose keys begin with the volume and the datafile.
-    fn journals_in<T: DeserializeOwned>(
+    pub(in crate::state) fn journals_in<T: DeserializeOwned>(
         &self,
         (table, volume): (Table, VolumeId),
         (first, last): (DatafileId, DatafileId),
@@ -84,6 +86,7 @@ impl<K: Kv> State<K> {
     /// What a client needs to read the stranded histories of a volume.
     #[doc(hidden)]
     pub fn volume_forks(&self, volume: VolumeId) -> Result<VolumeForks, KvError> {
+        let breaks = self.breaks(volume)?;
         let mut forks = Vec::new();
         for fork in self.forks_of(volume)? {
             let mut common = BTreeSet::new();
@@ -111,20 +114,67 @@ impl<K: Kv> State<K> {
                 stranded.retain(|journal| fork.is_losing(*journal));
                 stranded.insert(fork.newest);
             }
+            let left = breaks.at(fork.epoch);
             forks.push(VolumeFork {
+                tail: left.map_or_else(Vec::new, |left| left.left_tail.clone()),
+                state: left
+                    .filter(|left| left.is_kept)
+                    .map_or(0, |left| left.left_state),
                 epoch: fork.epoch,
                 former_epoch: fork.former_epoch,
                 head: fork.head.datafile,
                 common: common.into_iter().map(|(_, id)| id).collect(),
                 stranded: stranded.into_iter().map(|(_, id)| id).collect(),
                 is_continued: self.volume(volume)?.is_some()
-                    && self.retention(volume)?.rollback_epoch < fork.epoch,
+                    && breaks.rollback_epoch() < fork.epoch,
                 successors: fork.successors,
             });
         }
         Ok(VolumeForks {
             forks,
             unsearched: self.unsearched_backends()?.len() as u64,
+            set_aside: self.set_aside_branches(volume)?,
         })
+    }
+
+    /// A takeover notes the state from which it goes on right after the one that it sets aside.
+    fn set_aside_branches(&self, volume: VolumeId) -> Result<Vec<VolumeFork>, KvError> {
+        let mut branches = Vec::new();
+        for number in self.set_aside_numbers(volume)? {
+            let states = (
+                self.retained_state(volume, number)?,
+                self.retained_state(volume, number + 1)?,
+            );
+            if let (Some(left), Some(next)) = states {
+                branches.push(VolumeFork {
+                    epoch: next.epoch,
+                    former_epoch: left.epoch,
+                    head: next.head.datafile,
+                    common: self.journals_of(volume, &next)?,
+                    stranded: self.journals_of(volume, &left)?,
+                    tail: self.set_aside_segments(volume, Some(number))?,
+                    state: number,
+                    ..VolumeFork::default()
+                });
+            }
+        }
+        Ok(branches)
+    }
+
+    fn journals_of(
+        &self,
+        volume: VolumeId,
+        state: &RetainedState,
+    ) -> Result<Vec<DatafileId>, KvError> {
+        let ids = (state.head.recover_from, state.head.datafile);
+        let mut journals = Vec::new();
+        for (_, id) in self.journals_in((Table::Record, volume), ids, |record| record)? {
+            if let Some(record) = self.record(volume, id)?
+                && self.is_in_view(RecordView::State(state.number), &record)?
+            {
+                journals.push(id);
+            }
+        }
+        Ok(journals)
     }
 }

@@ -6,9 +6,11 @@
 use super::{VolumeRetention, delete, key, lifetime, note, rollback};
 use crate::state::kv::{Kv, KvError, RowKey};
 use crate::state::settings::single;
-use crate::state::{ApplyCommandError, State, backends, push_log, records, tails, tombstones};
+use crate::state::{
+    ApplyCommandError, State, backends, breaks, push_log, records, tails, tombstones,
+};
 use qsfs_types::api::{Applied, MetadError, RetainedState, TailSegment, Verdict, Volume};
-use qsfs_types::internal::SetAsideStatus;
+use qsfs_types::internal::{BreakKind, SetAsideStatus, VolumeBreak};
 use qsfs_zstor::id::{BackendId, DatafileId, Epoch, Stream, VolumeId};
 use qsfs_zstor::record::EncodingRecord;
 use serde::{Deserialize, Serialize};
@@ -27,7 +29,7 @@ struct SetAside {
     epoch: Epoch,
     /// The journal to which it went back.
     head: DatafileId,
-    /// The datafiles that a writer may still commit a second time; see [`take_from_tail`].
+    /// The datafiles that a writer of a former version may still commit a second time; see [`take_from_tail`].
     in_tail: BTreeSet<DatafileId>,
     /// The segments of the tail of each state that was set aside, by its number.
     tails: BTreeMap<u64, Vec<TailSegment>>,
@@ -48,6 +50,18 @@ pub(super) fn incomplete_states<K: Kv>(
     id: VolumeId,
 ) -> Result<BTreeSet<u64>, KvError> {
     Ok(state.row(&incomplete_key(id))?.unwrap_or_default())
+}
+
+/// Keeps rollbacks from going to these states.
+pub(super) fn mark_incomplete<K: Kv>(
+    state: &mut State<K>,
+    id: VolumeId,
+    numbers: impl IntoIterator<Item = u64>,
+) -> Result<(), KvError> {
+    let mut incomplete = incomplete_states(state, id)?;
+    incomplete.extend(numbers);
+    state.put_row(incomplete_key(id), &incomplete);
+    Ok(())
 }
 
 pub(in crate::state) fn fall_back<K: Kv>(
@@ -116,6 +130,12 @@ pub(in crate::state) fn fall_back<K: Kv>(
         .tails
         .insert(row.next, take_whole_tail(state, &volume)?);
     state.put_row(set_aside_key(id), &aside);
+    let new = VolumeBreak {
+        left_state: row.next,
+        left_head: volume.head,
+        is_kept: true,
+        ..VolumeBreak::new(aside.epoch, BreakKind::FallBack, target.head)
+    };
     row.changed_ms = Some(now_ms);
     note(state, &volume, &mut row, None, now_ms)?;
     for datafile in added {
@@ -148,6 +168,7 @@ pub(in crate::state) fn fall_back<K: Kv>(
     state.put_row(key(id), &row);
     count_as_down(state, missing, now_ms)?;
     restore_tail(state, &volume, tail.unwrap_or_default(), missing)?;
+    breaks::record(state, id, new)?;
     Ok(Applied::Volume(Box::new(volume)))
 }
 
@@ -224,7 +245,7 @@ fn restore_tail<K: Kv>(
 }
 
 /// Commits the beginning of a datafile from a restored tail, although the whole datafile is `held` for a state that is
-/// set aside. Returns false if `record` cannot be such a beginning.
+/// set aside. Returns false if `record` cannot be such a beginning. Only writers up to 0.10.0 keep the ids of a tail.
 ///
 /// The whole datafile stays as a tombstone until the discard, and mounts of that state read it there. No rollback can
 /// go to that state any more.
@@ -235,69 +256,114 @@ pub(in crate::state) fn take_from_tail<K: Kv>(
     now_ms: u64,
 ) -> Result<bool, KvError> {
     let id = record.volume;
-    let (Some(mut aside), Some(mut row)) = (
-        state.row::<SetAside>(&set_aside_key(id))?,
-        state.retention_row(id)?,
-    ) else {
-        return Ok(false);
-    };
     let is_beginning =
         [held.stream, record.stream] == [Stream::Data; 2] && held.epoch < record.epoch;
-    if !is_beginning
-        || state.is_present(held)?
-        || state.tombstone_of(record)?.is_some()
-        || !aside.in_tail.remove(&held.datafile)
-    {
+    let Some(mut row) = state.retention_row(id)?.filter(|_| is_beginning) else {
+        return Ok(false);
+    };
+    if state.is_present(held)? || state.tombstone_of(record)?.is_some() || !take_id(state, held)? {
         return Ok(false);
     }
     lifetime::resume(state, &mut row, held)?;
     row.added_bytes = row.added_bytes - held.plain_bytes + record.plain_bytes;
     let states = lifetime::Lifetime::of(state, held)?;
-    let mut incomplete = incomplete_states(state, id)?;
-    incomplete.extend((row.oldest..row.next).filter(|number| states.includes(*number)));
+    let numbers = (row.oldest..row.next).filter(|number| states.includes(*number));
+    mark_incomplete(state, id, numbers)?;
     records::replace_with_tombstone(state, held, now_ms)?;
     state.add(record)?;
     states.store(state, record);
     state.put_row(key(id), &row);
-    state.put_row(incomplete_key(id), &incomplete);
-    state.put_row(set_aside_key(id), &aside);
     Ok(true)
+}
+
+/// After a discard, the row has the head to which the volume went back, and what is left of [`SetAside::in_tail`].
+pub(super) fn in_tail_key(id: VolumeId) -> RowKey {
+    single(&format!("in-tail-{id}"))
+}
+
+/// Returns whether a restored tail may have the beginning of this datafile, but only once.
+fn take_id<K: Kv>(state: &mut State<K>, held: &EncodingRecord) -> Result<bool, KvError> {
+    let id = held.volume;
+    if let Some(mut aside) = state.row::<SetAside>(&set_aside_key(id))?
+        && aside.in_tail.remove(&held.datafile)
+    {
+        state.put_row(set_aside_key(id), &aside);
+        return Ok(true);
+    }
+    let present = state.kept_volume(id)?.map(|volume| volume.head.datafile);
+    if let Some((head, mut ids)) =
+        state.row::<(DatafileId, BTreeSet<DatafileId>)>(&in_tail_key(id))?
+        && Some(head) == present
+        && ids.remove(&held.datafile)
+    {
+        state.put_row(in_tail_key(id), &(head, ids));
+        return Ok(true);
+    }
+    Ok(false)
 }
 
 /// Lets the states that were set aside expire like all others. The held records that are lost with the backends that
 /// have not returned are deleted at once, because they would keep the volume below its policy for its whole retention.
-/// So are those whose ids a restored tail still needs.
 pub(in crate::state) fn discard<K: Kv>(
     state: &mut State<K>,
     id: VolumeId,
     now_ms: u64,
 ) -> Result<Applied, ApplyCommandError> {
     let head = state.existing_volume(id)?.head.datafile;
-    let (Some(mut aside), Some(mut row)) = (
-        state.row::<SetAside>(&set_aside_key(id))?,
-        state.retention_row(id)?,
-    ) else {
+    let Some(mut aside) = state.row::<SetAside>(&set_aside_key(id))? else {
         return Ok(Applied::Done);
     };
-    for backend in state
-        .backends()?
-        .iter()
-        .filter(|backend| backend.verdict < Verdict::Down)
-    {
-        aside.missing.remove(&backend.id);
+    for backend in state.backends()? {
+        if backend.verdict < Verdict::Down {
+            aside.missing.remove(&backend.id);
+        }
     }
+    let mut in_tail = match head == aside.head {
+        true => aside.in_tail,
+        false => BTreeSet::new(),
+    };
+    // Nodes of an older version delete these records, so that their ids are free.
+    if state.has_term_ids()? && !in_tail.is_empty() {
+        state.put_row(in_tail_key(id), &(head, std::mem::take(&mut in_tail)));
+    }
+    free_held(state, id, now_ms, |state, record| {
+        Ok(in_tail.contains(&record.datafile) || is_lost_with(state, record, &aside.missing)?)
+    })?;
+    state.delete(set_aside_key(id));
+    breaks::update(state, id, |one| {
+        one.is_kept &= one.kind != BreakKind::FallBack
+    })?;
+    Ok(Applied::Done)
+}
+
+/// Whether a datafile cannot be read without these backends.
+pub(super) fn is_lost_with<K: Kv>(
+    state: &State<K>,
+    record: &EncodingRecord,
+    missing: &BTreeSet<BackendId>,
+) -> Result<bool, KvError> {
+    let former = state.tombstone_of(record)?;
+    let copies = (record.shards.iter().map(|shard| shard.backend).zip(0..))
+        .chain(former.iter().flat_map(tombstones::Tombstone::kept_copies));
+    let left = copies.filter(|(backend, _)| !missing.contains(backend));
+    Ok(BTreeSet::from_iter(left.map(|(_, shard)| shard)).len() < record.geometry.data())
+}
+
+/// Deletes the held records that a discard gives up, before their states have expired.
+pub(super) fn free_held<K: Kv>(
+    state: &mut State<K>,
+    id: VolumeId,
+    now_ms: u64,
+    is_given_up: impl Fn(&State<K>, &EncodingRecord) -> Result<bool, KvError>,
+) -> Result<(), KvError> {
+    let Some(mut row) = state.retention_row(id)? else {
+        return Ok(());
+    };
     let mut incomplete = incomplete_states(state, id)?.split_off(&row.oldest);
     for (_, datafile) in state.held_records(id, row.next, usize::MAX)? {
-        let Some(record) = state.record(id, datafile)? else {
-            continue;
-        };
-        let former = state.tombstone_of(&record)?;
-        let copies = (record.shards.iter().map(|shard| shard.backend).zip(0..))
-            .chain(former.iter().flat_map(tombstones::Tombstone::kept_copies));
-        let left = copies.filter(|(backend, _)| !aside.missing.contains(backend));
-        let is_lost =
-            BTreeSet::from_iter(left.map(|(_, shard)| shard)).len() < record.geometry.data();
-        if is_lost || (head == aside.head && aside.in_tail.contains(&datafile)) {
+        if let Some(record) = state.record(id, datafile)?
+            && is_given_up(state, &record)?
+        {
             let states = lifetime::Lifetime::of(state, &record)?;
             incomplete.extend((row.oldest..row.next).filter(|number| states.includes(*number)));
             lifetime::free(state, &mut row, &record)?;
@@ -306,8 +372,7 @@ pub(in crate::state) fn discard<K: Kv>(
     }
     state.put_row(key(id), &row);
     state.put_row(incomplete_key(id), &incomplete);
-    state.delete(set_aside_key(id));
-    Ok(Applied::Done)
+    Ok(())
 }
 
 impl<K: Kv> State<K> {
@@ -322,25 +387,33 @@ impl<K: Kv> State<K> {
             }))
     }
 
-    /// Whether the state of this number was the present when a takeover went back.
-    #[doc(hidden)]
-    pub fn is_set_aside(&self, id: VolumeId, number: u64) -> Result<bool, KvError> {
-        Ok(self
-            .row(&set_aside_key(id))?
-            .is_some_and(|aside: SetAside| aside.tails.contains_key(&number)))
+    /// The numbers of the states that takeovers have set aside, and that were not discarded.
+    pub(in crate::state) fn set_aside_numbers(&self, id: VolumeId) -> Result<Vec<u64>, KvError> {
+        let aside: Option<SetAside> = self.row(&set_aside_key(id))?;
+        Ok(aside.map_or_else(Vec::new, |aside| aside.tails.into_keys().collect()))
     }
 
-    /// The segments of the tail that was set aside with the state of this number, or with any state.
+    /// Whether the state of this number is a branch that a takeover, a restore or a recovery has left behind.
+    #[doc(hidden)]
+    pub fn is_set_aside(&self, id: VolumeId, number: u64) -> Result<bool, KvError> {
+        let mut breaks = self.recorded_breaks(id)?.breaks.into_iter();
+        Ok(self.set_aside_numbers(id)?.contains(&number)
+            || breaks.any(|one| one.is_kept && one.left_state == number))
+    }
+
+    /// The segments of the tail that was left with the state of this number, or of all tails that were left.
     #[doc(hidden)]
     pub fn set_aside_segments(
         &self,
         id: VolumeId,
         number: Option<u64>,
     ) -> Result<Vec<TailSegment>, KvError> {
+        let breaks = self.recorded_breaks(id)?.breaks.into_iter();
         let tails = self
             .row(&set_aside_key(id))?
             .into_iter()
-            .flat_map(|aside: SetAside| aside.tails);
+            .flat_map(|aside: SetAside| aside.tails)
+            .chain(breaks.map(|one| (one.left_state, one.left_tail)));
         let wanted = tails.filter(|(of, _)| number.is_none_or(|number| number == *of));
         Ok(wanted.flat_map(|(_, segments)| segments).collect())
     }

@@ -181,6 +181,9 @@ pub struct KnownHistory {
     pub backup: Option<BackedUpVolume>,
     /// The states that are newer than the backup, oldest first. Their records are not known.
     pub newer: Vec<RetainedState>,
+    /// The newest states of stranded branches. They are no part of the history: the search finds such a branch again.
+    #[doc(hidden)]
+    pub stranded: Vec<RetainedState>,
     /// Whether there were states between the backup and the first of the newer ones.
     pub has_gap: bool,
     /// The epoch that each rollback began, with the journal to which it went back.
@@ -211,6 +214,7 @@ impl KnownHistory {
             interval_ms: (row.retain_ms / STATES_PER_RETENTION).clamp(1_000, 3_600_000),
             backup: None,
             newer: Vec::new(),
+            stranded: Vec::new(),
             has_gap: true,
             rollbacks: BTreeMap::new(),
             rollback_epoch: row.rollback_epoch,
@@ -239,6 +243,15 @@ impl KnownHistory {
                     .newest
                     .retain(|state| (state.epoch, state.head.datafile) > position);
             }
+            let breaks = label.recorded_breaks(id)?.breaks;
+            let is_left = |state: &RetainedState| {
+                let mut breaks = breaks.iter();
+                breaks.any(|one| one.left_state == state.number && !one.kind.is_rollback())
+            };
+            known.stranded = outline
+                .newest
+                .extract_if(.., |state| is_left(state))
+                .collect();
             known.newer = outline.newest;
             states.append(&mut outline.rollbacks);
         }

@@ -63,6 +63,10 @@ impl Lifetime {
             || ended.any(|(from, until)| (*from..*until).contains(&number))
     }
 
+    pub(super) fn is_only_in(&self, number: u64) -> bool {
+        !self.is_present() && self.ended == [(number, number + 1)]
+    }
+
     /// Whether any of the retained states has the record.
     pub(super) fn is_retained(&self, row: &VolumeRetention) -> bool {
         let reaches_newest = self.present_from.is_some_and(|from| from < row.next);
@@ -151,4 +155,58 @@ pub(super) fn free<K: Kv>(
     let until = Lifetime::of(state, record)?.until();
     state.delete(key(record));
     count_held(state, row, (record, until), false)
+}
+
+/// Takes a record of the present out of the state that was noted last but one.
+pub(super) fn leave_out_of<K: Kv>(
+    state: &mut State<K>,
+    record: &EncodingRecord,
+    number: u64,
+) -> Result<(), KvError> {
+    let mut lifetime = Lifetime::of(state, record)?;
+    if let Some(from) = lifetime.present_from.filter(|from| *from <= number) {
+        lifetime
+            .ended
+            .extend((from < number).then_some((from, number)));
+        lifetime.present_from = Some(number + 1);
+        lifetime.store(state, record);
+    }
+    Ok(())
+}
+
+/// Adds a record to a state that was noted without it.
+pub(super) fn add_to<K: Kv>(
+    state: &mut State<K>,
+    row: &mut VolumeRetention,
+    record: &EncodingRecord,
+    number: u64,
+) -> Result<(), KvError> {
+    let mut lifetime = Lifetime::of(state, record)?;
+    if lifetime.includes(number) {
+        return Ok(());
+    }
+    let former_until = lifetime.until();
+    lifetime.ended.push((number, number + 1));
+    lifetime.ended.sort_unstable();
+    lifetime.store(state, record);
+    if !lifetime.is_present() {
+        count_held(state, row, (record, former_until), false)?;
+        count_held(state, row, (record, lifetime.until()), true)?;
+    }
+    Ok(())
+}
+
+/// Holds a new record for one state that was noted before.
+pub(super) fn hold_only_in<K: Kv>(
+    state: &mut State<K>,
+    row: &mut VolumeRetention,
+    record: &EncodingRecord,
+    number: u64,
+) -> Result<(), KvError> {
+    let lifetime = Lifetime {
+        ended: vec![(number, number + 1)],
+        present_from: None,
+    };
+    lifetime.store(state, record);
+    count_held(state, row, (record, number + 1), true)
 }

@@ -8,8 +8,9 @@ use super::lifetime::{self, Lifetime};
 use super::{STEP_ROWS, VolumeRetention, delete, key, note};
 use crate::state::kv::{Kv, KvError};
 use crate::state::push_log::{self, PushEntry};
-use crate::state::{ApplyCommandError, State, volumes};
+use crate::state::{ApplyCommandError, State, breaks, volumes};
 use qsfs_types::api::{Applied, MetadError, Volume};
+use qsfs_types::internal::{BreakKind, VolumeBreak};
 use qsfs_zstor::id::{DatafileId, VolumeId};
 use serde::{Deserialize, Serialize};
 
@@ -73,12 +74,19 @@ pub(in crate::state) fn begin<K: Kv>(
     }
     row.rollbacks_ms.push(now_ms);
     note(state, &volume, &mut row, None, now_ms)?;
+    let left_head = volume.head;
     let volume = Volume {
         head: target.head,
         key_id: target.key_id,
         ..volume
     };
     let volume = begin_epoch(state, &mut row, volume)?;
+    let new = VolumeBreak {
+        left_state: row.next - 1,
+        left_head,
+        ..VolumeBreak::new(volume.epoch, BreakKind::Rollback, volume.head)
+    };
+    breaks::record(state, id, new)?;
     row.alarms.end_undone(&target);
     push_log::begin_rollback(state, id)?;
     let rollback = Rollback {

@@ -30,10 +30,12 @@ impl<K: Kv> State<K> {
         Ok(match row.rollback {
             Some(rollback) => RecordView::State(rollback.to),
             None if row.held_datafiles == 0 => RecordView::All,
-            // After a rollback, only writers that choose random ids get the lease.
-            None if row.rollback_epoch != Epoch(0) => RecordView::Present {
-                held_above: DatafileId(u64::MAX),
-            },
+            // After a rollback, only writers that choose random ids get the lease. Only these leave a retained branch.
+            None if row.rollback_epoch != Epoch(0) || self.has_left_state(id)? => {
+                RecordView::Present {
+                    held_above: DatafileId(u64::MAX),
+                }
+            }
             None => RecordView::Present {
                 held_above: volume.head.datafile,
             },

@@ -2,7 +2,9 @@
 
 use super::cases::{commit, head};
 use super::*;
-use qsfs_types::api::{MetadError, Verdict};
+use crate::state::retention::RecordView;
+use qsfs_types::api::{MetadError, SegmentId, Verdict};
+use qsfs_types::internal::{BranchPage, VolumeSegment};
 use qsfs_zstor::id::VolumeId;
 
 const TAKEOVER: Epoch = Epoch(1_797_000_000);
@@ -300,4 +302,113 @@ fn a_discard_deletes_nothing_while_another_history_of_the_volume_is_stranded() {
     assert_eq!((stranded(&cluster), deletions(&cluster)), (vec![14], 0));
     settle(&mut cluster, 14, true).unwrap();
     assert_eq!(deletions(&cluster), 2);
+}
+
+fn ids_in(cluster: &MemoryCluster, view: RecordView) -> Vec<u64> {
+    let state = cluster.state();
+    let mut records = state
+        .records_after(VOLUME, DatafileId(0), usize::MAX)
+        .unwrap();
+    records.retain(|record| state.is_in_view(view, record).unwrap());
+    records.iter().map(|record| record.datafile.0).collect()
+}
+
+fn advance_retention(cluster: &mut MemoryCluster) {
+    for _ in 0..4 {
+        cluster
+            .internal(Command::AdvanceRetention(VOLUME, u64::MAX))
+            .unwrap();
+    }
+}
+
+#[test]
+fn a_stranded_branch_is_a_retained_state_until_its_discard() {
+    let mut cluster = taken_over();
+    let pushed = [whole(611, Stream::Data), whole(612, Stream::Meta)];
+    for backend in [1, 2] {
+        search(&mut cluster, backend, &pushed);
+    }
+    let retain = |cluster: &mut MemoryCluster, records: &[EncodingRecord]| {
+        let page = BranchPage {
+            journal: DatafileId(612),
+            head: head(612, 10).unwrap(),
+            epoch: Epoch(1),
+            datafiles: vec![DatafileId(9), DatafileId(10)],
+            records: records.to_vec(),
+            is_last: true,
+        };
+        cluster.mutate(Mutation::RetainBranch {
+            volume: VOLUME,
+            page,
+        })
+    };
+    assert!(
+        retain(&mut cluster, &pushed).is_err(),
+        "the former writer may still continue"
+    );
+    let epoch = cluster.acquire(2, true).unwrap();
+    let journal = EncodingRecord {
+        epoch,
+        ..whole(500, Stream::Meta)
+    };
+    cluster
+        .mutate(commit(epoch, vec![journal], head(500, 10)))
+        .unwrap();
+    let datafiles = vec![DatafileId(9)];
+    cluster
+        .mutate(Mutation::ReleaseDatafiles {
+            volume: VOLUME,
+            epoch,
+            datafiles,
+        })
+        .unwrap();
+    assert!(
+        retain(&mut cluster, &[whole(613, Stream::Data)]).is_err(),
+        "no search has found it"
+    );
+    assert!(cluster.state().has_unretained_branch(BackendId(1)).unwrap());
+
+    // The answer to the first attempt may be lost.
+    for _ in 0..2 {
+        retain(&mut cluster, &pushed).unwrap();
+        advance_retention(&mut cluster);
+        assert_eq!(ids_in(&cluster, RecordView::State(1)), [9, 10, 611, 612]);
+        let present = cluster.state().present_view(VOLUME).unwrap();
+        assert_eq!(ids_in(&cluster, present), [10, 500]);
+        let retention = cluster.state().retention(VOLUME).unwrap();
+        assert_eq!((retention.states, retention.held_datafiles), (2, 3));
+        let left = cluster.state().retained_state(VOLUME, 1).unwrap().unwrap();
+        assert_eq!((left.bytes, left.frees_bytes), (400, 300));
+    }
+    assert!(!cluster.state().has_unretained_branch(BackendId(1)).unwrap());
+
+    settle(&mut cluster, 612, true).unwrap();
+    advance_retention(&mut cluster);
+    assert_eq!(ids_in(&cluster, RecordView::All), [10, 500]);
+    assert_eq!(cluster.state().retention(VOLUME).unwrap().states, 0);
+}
+
+#[test]
+fn a_tail_on_a_returning_disk_is_stranded_and_listed_until_its_discard() {
+    let mut cluster = taken_over();
+    let report = |cluster: &mut MemoryCluster, backend, epoch| {
+        let id = SegmentId { epoch, number: 1 };
+        let segments = vec![VolumeSegment { volume: VOLUME, id }];
+        cluster
+            .mutate(Mutation::ReportTails {
+                backend: BackendId(backend),
+                segments,
+            })
+            .unwrap();
+        let listed = cluster.state().set_aside_segments(VOLUME, None).unwrap();
+        (stranded(cluster), listed.len())
+    };
+    // That disk has been back before, and the other segment is of the winner.
+    assert_eq!(report(&mut cluster, 3, Epoch(1)), (vec![], 0));
+    assert_eq!(report(&mut cluster, 1, TAKEOVER.next()), (vec![], 0));
+    for backend in [1, 2] {
+        assert_eq!(report(&mut cluster, backend, Epoch(1)), (vec![10], 1));
+    }
+    settle(&mut cluster, 10, true).unwrap();
+    assert_eq!(report(&mut cluster, 3, Epoch(1)), (vec![], 0));
 }
