@@ -13,7 +13,9 @@ use qsfs_proto::api::{
     PlacementAnswer, RESTORED_GRACE_MS, Retention, Secret, Volume, VolumeTail,
 };
 use qsfs_proto::client::MetadClient;
-use qsfs_proto::internal::{OffsiteStatus, VolumeLocations, VolumeStorage};
+use qsfs_proto::internal::{
+    OffsiteStatus, UnrecordedBreaks, VolumeBreaks, VolumeLocations, VolumeStorage,
+};
 use qsfs_proto::status::{Finding, FindingKind};
 use qsfs_zstor::id::{BackendId, DatafileId, Epoch, LocationName, Stream, VolumeId, VolumeName};
 use qsfs_zstor::record::EncodingRecord;
@@ -209,10 +211,17 @@ pub trait Cluster: Send + Sync + 'static {
         Ok(None)
     }
 
-    /// Returns the epoch at which a takeover has gone back to a safe state, while the newer state is set aside.
+    /// Returns the takeovers, rollbacks, restores and recoveries that the volume has been through.
     #[doc(hidden)]
-    async fn fallback_epoch(&self, _volume: &VolumeName) -> Result<Option<Epoch>, MetadError> {
-        Ok(None)
+    async fn breaks(&self, volume: VolumeId) -> Result<VolumeBreaks, MetadError> {
+        let known = UnrecordedBreaks {
+            rollback: self.retention(volume).await?.rollback_epoch,
+            restart: Epoch(self.began_anew()),
+            set_aside: None,
+        };
+        let mut breaks = VolumeBreaks::default();
+        breaks.add_unrecorded(&self.volume_by_id(volume).await?, known);
+        Ok(breaks)
     }
 
     /// Returns a record of any age from any metadata node. It may serve only a read.
@@ -480,10 +489,8 @@ impl Cluster for MetadClient {
         Ok(homes.await?.main)
     }
 
-    async fn fallback_epoch(&self, volume: &VolumeName) -> Result<Option<Epoch>, MetadError> {
-        let mut volumes = self.status().await?.volumes.into_iter();
-        let found = volumes.find(|one| one.name == volume.as_str());
-        Ok(found.and_then(|one| Some(Epoch(one.set_aside?.epoch))))
+    async fn breaks(&self, volume: VolumeId) -> Result<VolumeBreaks, MetadError> {
+        Self::breaks(self, volume).await
     }
 
     async fn stale_record(&self, volume: VolumeId, datafile: DatafileId) -> Option<EncodingRecord> {

@@ -193,6 +193,8 @@ pub struct Fetcher {
     backends: Arc<Backends>,
     volume: VolumeId,
     key: Mutex<VolumeKey>,
+    /// The start of the cluster after which the breaks of the volume were last read, and these breaks.
+    breaks: Mutex<(u64, qsfs_proto::internal::VolumeBreaks)>,
     objects: Mutex<Objects>,
     object_flights: Flights<(DatafileId, Class), ObjectResult>,
     record_flights: Flights<DatafileId, Result<EncodingRecord, FetchError>>,
@@ -237,6 +239,7 @@ impl Fetcher {
             backends,
             volume,
             key: Mutex::new(key),
+            breaks: Mutex::default(),
             objects: Mutex::default(),
             object_flights: Flights::default(),
             record_flights: Flights::default(),
@@ -263,10 +266,19 @@ impl Fetcher {
     }
 
     /// Returns the key for the present state. A takeover may have set the volume back while the session runs.
-    fn key(&self) -> VolumeKey {
-        self.key
-            .lock()
-            .after_setback(qsfs_zstor::id::Epoch(self.cluster.began_anew()))
+    async fn key(&self) -> VolumeKey {
+        let key = self.key.lock().clone();
+        let (retired, start) = (key.retired(), self.cluster.began_anew());
+        if retired.count == 0 || start <= retired.epoch.0 {
+            return key;
+        }
+        // Without an answer, the keys stay retired.
+        if self.breaks.lock().0 != start
+            && let Ok(breaks) = self.cluster.breaks(self.volume).await
+        {
+            *self.breaks.lock() = (start, breaks);
+        }
+        key.after_setback(self.breaks.lock().1.setback_for(retired.count))
     }
 
     /// Replaces the cache of chunks with the smaller cache of a shared mount.
@@ -563,7 +575,7 @@ impl Fetcher {
         let (object, bytes) = self
             .read_object(object, range.clone(), class, transfer)
             .await?;
-        let key = self.key();
+        let key = self.key().await;
         let open = |parts: Vec<Bytes>| {
             let opened = object.open_header(&key, &parts.concat());
             std::future::ready(opened.map_err(FetchError::Header))

@@ -125,6 +125,8 @@ pub struct LocalStore {
     open_data: RwLock<BTreeMap<DatafileId, Arc<OpenData>>>,
     /// Data from the tail of another writer.
     received: RwLock<BTreeMap<DatafileId, Arc<OpenData>>>,
+    /// The present id of each received datafile that has got another one. Reads that are under way have the former id.
+    renamed: RwLock<BTreeMap<DatafileId, DatafileId>>,
     catalog: Catalog,
     handles: DatafileHandles,
     sealer: Sealer,
@@ -178,6 +180,7 @@ impl LocalStore {
             staged: Mutex::default(),
             open_data: RwLock::default(),
             received: RwLock::default(),
+            renamed: RwLock::default(),
             catalog,
             sealer: Sealer::default(),
             rounds: sync::Rounds::default(),
@@ -404,6 +407,7 @@ impl LocalStore {
         offset: u64,
         buf: &mut [u8],
     ) -> Result<bool, StoreError> {
+        let id = self.present_id(id);
         let at = (offset, buf.len());
         let mut read = self.read_verified(id, offset, buf);
         if read.is_err() && !self.is_known_unreadable(id) {

@@ -14,6 +14,7 @@ pub(crate) mod progress;
 pub(crate) mod receiver;
 mod repairs;
 pub(crate) mod replicator;
+pub(crate) mod restored;
 mod source;
 
 use qsfs_proto::api::FsyncMode;

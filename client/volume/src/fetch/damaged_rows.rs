@@ -148,7 +148,7 @@ impl Fetcher {
         let usual = self.read_header(class, Arc::clone(&object));
         let from_remains = || {
             async {
-                let key = self.key();
+                let key = self.key().await;
                 let bare = Arc::clone(&object);
                 let open = move |remains: &StripeRemains| {
                     bare.open_header(&key, &remains.authentic_header(&key)?)

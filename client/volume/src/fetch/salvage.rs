@@ -92,7 +92,7 @@ impl Fetcher {
             has_contents_of(header, self.volume, id)
                 || (record.as_ref()).is_some_and(|record| is_object_of(header, record))
         };
-        let versions = gatherer.find_versions(&self.key(), is_wanted).await;
+        let versions = gatherer.find_versions(&self.key().await, is_wanted).await;
         let chunk_sizes = versions.iter().map(|one| one.header.chunk_bytes().into());
         let part_bytes = chunk_sizes.fold(PART_BYTES_MAX, u64::min);
         let end = used.iter().last().map_or(0, |(_, range)| range.end);

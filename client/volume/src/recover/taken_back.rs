@@ -11,24 +11,12 @@ use crate::store::layout::{DatafileName, Stage, StateDir};
 use crate::store::open::local_names;
 use crate::store::unrecorded::verify_whole;
 use qsfs_disk::media::Media;
-use qsfs_proto::api::{MetadError, Retention, Volume};
+use qsfs_proto::api::MetadError;
 use qsfs_zstor::id::{DatafileId, Epoch, Stream, VolumeId};
 use qsfs_zstor::record::EncodingRecord;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use tokio::task::block_in_place;
-
-/// Whether the volume was created again since the epoch `known`. A recovery from a mirror does that, with a rollback
-/// whose epoch is the time in seconds.
-pub(crate) fn is_recreated(volume: &Volume, known: Epoch, rollback: Epoch) -> bool {
-    let created = Epoch(volume.created_ms / 1_000);
-    Epoch(0) < known && known < created && created <= rollback
-}
-
-/// Whether a takeover has set a state aside. Only such a state holds datafiles without a date for their release.
-pub(crate) const fn has_set_aside_state(retention: &Retention) -> bool {
-    retention.held_datafiles > 0 && retention.all_freed_ms.is_none()
-}
 
 /// Returns the local datafiles that count as pushed, but have no record from an epoch up to `last_epoch`.
 fn without_record(
@@ -63,16 +51,14 @@ pub async fn undone_pushes(
     let names = block_in_place(|| local_names(media, dir))?;
     let is_restored = || cluster.began_anew() > file.began_anew();
     let ask = async {
-        let found = match cluster.volume_by_id(volume).await {
+        match cluster.volume_by_id(volume).await {
             // The volume is newer than the state from which the cluster has started again.
             Err(MetadError::NoSuchVolume(_)) => return Ok(is_restored().then(Vec::new)),
             found => found?,
         };
-        let retention = cluster.retention(volume).await?;
-        let rollback = retention.rollback_epoch;
-        let has_gone_back = is_restored()
-            || is_recreated(&found, known, rollback)
-            || (known < rollback && has_set_aside_state(&retention));
+        let breaks = cluster.breaks(volume).await?;
+        let has_gone_back =
+            is_restored() || breaks.is_recreated_since(known) || breaks.has_set_aside_since(known);
         if !has_gone_back {
             return Ok(None);
         }

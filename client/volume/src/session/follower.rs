@@ -20,7 +20,8 @@ use crate::recover::{fetch_meta, follow};
 use crate::store::ids::IdGeneration;
 use crate::store::layout::Stage;
 use crate::tail::link::TailLink;
-use crate::tail::receiver::TailReceiver;
+use crate::tail::receiver::{Reading, TailReceiver};
+use crate::tail::restored;
 use futures::future::join_all;
 use qsfs_fs::namespace::Namespace;
 use qsfs_fs::store_api::StoreError;
@@ -199,7 +200,7 @@ impl Follower {
         self.head = head;
         self.epoch = None;
         self.began_anew = began_anew;
-        self.receiver().begin_reading(true);
+        self.receiver().begin_reading(Reading::Following);
     }
 
     /// Whether the state directory has unpushed changes of its own. The changes of another writer cannot be applied on
@@ -217,9 +218,9 @@ impl Follower {
     pub(super) async fn look(&mut self, view: &VolumeView) -> Result<(), MountError> {
         self.follow_head(&view.volume, Some(&view.tail.log)).await?;
         if !self.has_unpushed() {
-            self.receiver().begin_reading(true);
-            let mut sink = sink(&self.replica, &mut self.changed_at);
             let log = &view.tail.log;
+            self.receiver().begin_reading(self.following(log));
+            let mut sink = sink(&self.replica, &mut self.changed_at);
             let probe = TailReader::new(TailLink::of(&self.context));
             match self.reader.follow(log, &mut sink).await {
                 // An idle writer does not replace an unreachable member of its tail. Ignore the error if the tail has
@@ -237,6 +238,16 @@ impl Follower {
         Ok(())
     }
 
+    /// A follower reads only the segments of the newest writer.
+    fn following(&self, log: &TailLog) -> Reading {
+        match log.segments.last() {
+            Some(newest) if newest.id.epoch < self.rollbacks.last_break() => {
+                Reading::FollowingFormer
+            }
+            _ => Reading::Following,
+        }
+    }
+
     /// Fences the former writer, and adds all changes that it left behind to the local store. `view` must have been
     /// read under the new lease. Returns the tail log that the new writer continues.
     pub(super) async fn take_over(
@@ -248,7 +259,13 @@ impl Follower {
         self.follow_head(&view.volume, None).await?;
         let mut log = view.tail.log.clone();
         if !self.has_unpushed() {
-            self.receiver().begin_reading(false);
+            if self.rollbacks.has_begun(log.epoch) && restored::has_open_end(&log) {
+                let head = self.receiver().committed();
+                restored::find_end(&self.context, &mut log, head, may_discard).await?;
+                // What a follower has passed over may be within the new limit.
+                self.reader = TailReader::new(TailLink::of(&self.context));
+            }
+            self.receiver().begin_reading(Reading::TakingOver);
             let recovered = {
                 let mut sink = sink(&self.replica, &mut self.changed_at);
                 self.reader.recover(&mut log, may_discard, &mut sink).await
@@ -268,6 +285,9 @@ impl Follower {
         }
         let committed = self.committed(&view.volume).await?;
         self.receiver().check_data(&committed)?;
+        let oldest = view.tail.log.segments.first();
+        let is_after_break =
+            oldest.map_or(Epoch(0), |segment| segment.id.epoch) < self.rollbacks.last_break();
         // Tell metad first: if metad refuses, this session is still a follower. After a crash between this step and the
         // next, the local store lacks changes that the tail has, and the next mount notices that.
         let log = take_over(
@@ -280,7 +300,11 @@ impl Follower {
         block_in_place(|| {
             let store = &self.context.store;
             set_followed(store.media(), store.dir(), false)?;
-            self.receiver().adopt(&committed)
+            let mut receiver = self.receiver();
+            if is_after_break {
+                receiver.renew_ids(&committed)?;
+            }
+            receiver.adopt(&committed)
         })?;
         Ok(log)
     }
@@ -500,7 +524,7 @@ impl Follower {
             tail.filter(|_| self.namespace.applied_sequence() < sequence && !self.has_unpushed())
         {
             // The writer went on while it took the checkpoint, and the tail still has those operations.
-            self.receiver().begin_reading(true);
+            self.receiver().begin_reading(self.following(log));
             let mut sink = sink(&self.replica, &mut self.changed_at);
             let _ = self.reader.follow(log, &mut sink).await;
         }

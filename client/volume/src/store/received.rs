@@ -18,6 +18,8 @@ use std::time::{Duration, Instant};
 
 /// Time limit for sealing the received datafiles on the local disk at a takeover.
 const SEAL_WAIT_MAX: Duration = Duration::from_secs(300);
+/// Size of the parts in which a received datafile is copied.
+const COPY_BYTES: usize = 1 << 20;
 
 /// Removes the directory of received data with its files, if it exists.
 pub(crate) fn remove_all(media: &dyn Media, state: &StateDir) -> Result<(), StoreError> {
@@ -91,6 +93,48 @@ impl LocalStore {
     pub fn has_received(&self, extent: &DataExtent) -> bool {
         self.received_up_to(extent.datafile, extent.offset + u64::from(extent.bytes))
             .is_some()
+    }
+
+    /// The id under which the local store has a datafile.
+    pub(crate) fn present_id(&self, id: DatafileId) -> DatafileId {
+        self.renamed.read().get(&id).copied().unwrap_or(id)
+    }
+
+    pub(crate) fn has_renamed(&self) -> bool {
+        !self.renamed.read().is_empty()
+    }
+
+    /// Returns the first of the ids that received datafiles may get, which no other writer uses.
+    pub(crate) fn unused_id_after(&self, last_known: DatafileId) -> DatafileId {
+        first_id_after(last_known.max(self.last_id()))
+    }
+
+    /// Adds what was received of the datafile `from` to the datafile `to`, which has the same bytes.
+    pub(crate) fn copy_received(&self, from: DatafileId, to: DatafileId) -> Result<(), StoreError> {
+        let bytes_of = |id| self.received_up_to(id, 0).map_or(0, |open| open.bytes());
+        let (mut offset, end) = (bytes_of(to), bytes_of(from));
+        while offset < end {
+            let mut part = vec![
+                0;
+                usize::try_from(end - offset)
+                    .map_or(COPY_BYTES, |rest| rest.min(COPY_BYTES))
+            ];
+            self.read_verified(from, offset, &mut part)?;
+            self.receive(to, offset, &part)?;
+            offset += part.len() as u64;
+        }
+        Ok(())
+    }
+
+    /// Lets the copy of [`Self::copy_received`] take the place of its source.
+    pub(crate) fn replace_received(&self, from: DatafileId, to: DatafileId) {
+        let mut renamed = self.renamed.write();
+        renamed.remove(&to);
+        let earlier = renamed.values_mut().filter(|id| **id == from);
+        earlier.for_each(|id| *id = to);
+        renamed.insert(from, to);
+        drop(renamed);
+        self.drop_received(from);
     }
 
     pub(crate) fn drop_received(&self, id: DatafileId) {

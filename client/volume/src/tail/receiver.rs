@@ -7,7 +7,10 @@
 //!
 //! A tail may also be of another history than the head, if its writer was put back to an earlier image. Such a tail
 //! begins before the head, so it contains a different version of the head's last operation. Nothing after that
-//! operation is applied. All calls block.
+//! operation is applied.
+//!
+//! After a break, the former writer may have pushed the datafiles of the tail whole. The next writer has only their
+//! beginning, and gives it new ids. Followers that get a known operation with other ids take these ids. All calls block.
 
 use crate::error::MountError;
 use crate::recover::replay::{MetaDatafile, checkpoint_in, visit};
@@ -15,6 +18,7 @@ use crate::store::LocalStore;
 use crate::store::append::KIND_RECORD;
 use crate::store::layout::Stage;
 use bytes::Bytes;
+use qsfs_fs::internal::RenamableRecord;
 use qsfs_fs::namespace::{Namespace, Operation};
 use qsfs_tail::TailError;
 use qsfs_tail::entry::TailItem;
@@ -22,6 +26,17 @@ use qsfs_zstor::id::{DatafileId, Stream};
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+
+/// Why a tail is read.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Reading {
+    /// Programs see what the present writer sends.
+    Following,
+    /// Programs see a tail from before the last break, whose ids the next writer changes.
+    FollowingFormer,
+    /// This mount is about to write, and nobody sees the operations yet.
+    TakingOver,
+}
 
 pub(crate) struct TailReceiver {
     store: Arc<LocalStore>,
@@ -42,6 +57,9 @@ pub(crate) struct TailReceiver {
     /// The last operation that was received before a restore of metad. It is cleared when a journal or the tail
     /// confirms that operation.
     doubted: Option<u64>,
+    reading: Reading,
+    /// The last operation that has the ids from before a break. It is cleared when the next writer has shown its ids.
+    with_former_ids: Option<u64>,
 }
 
 impl TailReceiver {
@@ -57,6 +75,8 @@ impl TailReceiver {
             is_shown: false,
             is_foreign: false,
             doubted: None,
+            reading: Reading::Following,
+            with_former_ids: None,
         }
     }
 
@@ -69,10 +89,15 @@ impl TailReceiver {
         }
     }
 
-    /// Begins to read the tail. `is_shown` says whether programs see what is applied.
-    pub(crate) fn begin_reading(&mut self, is_shown: bool) {
-        self.is_shown |= is_shown;
+    pub(crate) fn begin_reading(&mut self, reading: Reading) {
+        self.is_shown |= reading != Reading::TakingOver;
         self.is_foreign = false;
+        self.reading = reading;
+    }
+
+    /// The sequence number of the last operation of the head.
+    pub(crate) const fn committed(&self) -> u64 {
+        self.committed
     }
 
     /// Whether reading stopped because the tail belongs to another history.
@@ -84,6 +109,7 @@ impl TailReceiver {
     /// need to be confirmed again.
     pub(crate) fn note_restore(&mut self) {
         self.doubted = self.records.last_key_value().map(|(last, _)| *last);
+        self.with_former_ids = self.doubted;
     }
 
     /// Returns whether the namespace has operations from before a restore of metad that no writer has confirmed since.
@@ -147,7 +173,7 @@ impl TailReceiver {
                 if frame.kind == KIND_RECORD
                     && Namespace::record_sequence(frame.payload)? == operation.sequence
                 {
-                    fits = frame.payload == record;
+                    fits = RenamableRecord(frame.payload).is_same_as(record);
                 }
                 Ok(())
             })?;
@@ -168,15 +194,21 @@ impl TailReceiver {
             self.store.begin_receiving()?;
         }
         if let Some((id, offset)) = place {
+            let id = self.store.present_id(id);
             self.datafiles.entry(id).or_insert(sequence);
             self.store.receive(id, offset, &bytes)?;
             return Ok(true);
         }
-        if let Some(known) = self.records.get(&sequence) {
-            let is_same = *known == bytes;
+        if self.records.contains_key(&sequence) {
+            // A follower takes the ids of the writer. The next writer keeps those that it has.
+            let is_same = self.confirm(sequence, &bytes, self.reading != Reading::TakingOver)?;
             self.doubted.take_if(|last| is_same && *last == sequence);
+            let is_final = is_same && self.reading == Reading::Following;
+            self.with_former_ids
+                .take_if(|last| is_final && *last == sequence);
             return Ok(is_same);
         }
+        let bytes = self.with_present_ids(bytes)?;
         for extent in Namespace::record_extents(&bytes).map_err(TailError::local)? {
             if self.store.has_received(&extent) {
                 let mut data = vec![0; extent.bytes as usize];
@@ -189,7 +221,100 @@ impl TailReceiver {
         }
         self.namespace.replay(&bytes)?;
         self.records.insert(sequence, bytes);
+        if self.reading == Reading::FollowingFormer {
+            self.with_former_ids = Some(sequence);
+        }
         Ok(true)
+    }
+
+    fn with_present_ids(&self, record: Bytes) -> Result<Bytes, MountError> {
+        if !self.store.has_renamed() {
+            return Ok(record);
+        }
+        let renamed = RenamableRecord(&record).with_ids(|id| self.store.present_id(id));
+        Ok(renamed.map_err(TailError::local)?.into())
+    }
+
+    /// Returns whether a record is the operation that was applied under its number. If it has other ids, these replace
+    /// the known ones if `takes_ids` is set, and stand for the known ones otherwise.
+    fn confirm(
+        &mut self,
+        sequence: u64,
+        record: &[u8],
+        takes_ids: bool,
+    ) -> Result<bool, MountError> {
+        let Some(known) = self.records.get(&sequence) else {
+            return Ok(true);
+        };
+        let Some(renamings) = RenamableRecord(known).renamings_in(record) else {
+            return Ok(false);
+        };
+        for (own, other) in renamings {
+            let (from, to) = if takes_ids {
+                (own, other)
+            } else {
+                (other, own)
+            };
+            if !self.rename(from, to)? {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    /// Gives a datafile another id in the namespace, in the records and in the store. Returns false if that cannot be
+    /// done, because committed operations use the datafile too.
+    fn rename(&mut self, from: DatafileId, to: DatafileId) -> Result<bool, MountError> {
+        let mut renamed = Vec::new();
+        for (sequence, record) in &self.records {
+            match RenamableRecord(record).with_ids(|id| if id == from { to } else { id }) {
+                Ok(new) if new == *record => {}
+                Ok(new) => renamed.push((*sequence, Bytes::from(new))),
+                Err(_) => return Ok(false),
+            }
+        }
+        // The bytes must be there under both ids while the namespace changes.
+        let mut done = self
+            .store
+            .copy_received(from, to)
+            .map_err(MountError::from)
+            .map(|()| true);
+        if done.is_ok() {
+            let records = self.records.values().map(|record| &record[..]);
+            done = self
+                .namespace
+                .rename_datafile((from, to), records)
+                .map_err(MountError::from);
+        }
+        if !matches!(done, Ok(true)) {
+            if !self.datafiles.contains_key(&to) {
+                self.store.drop_received(to);
+            }
+            return done;
+        }
+        self.records.extend(renamed);
+        self.store.replace_received(from, to);
+        if let Some(sequence) = self.datafiles.remove(&from) {
+            self.datafiles.entry(to).or_insert(sequence);
+        }
+        Ok(true)
+    }
+
+    /// Gives new ids to all received datafiles that are not among the `committed` ones.
+    pub(crate) fn renew_ids(&mut self, committed: &BTreeSet<DatafileId>) -> Result<(), MountError> {
+        let known = committed.last().max(self.datafiles.keys().next_back());
+        let mut next = self
+            .store
+            .unused_id_after(known.copied().unwrap_or_default());
+        let mut former = Vec::from_iter(self.datafiles.keys().copied());
+        former.retain(|id| !committed.contains(id));
+        for id in former {
+            if !self.rename(id, next)? {
+                tracing::warn!(datafile = %id, "a datafile from the tail keeps its id");
+            }
+            next = next.next();
+        }
+        Ok(())
     }
 
     fn is_empty(&self) -> bool {
@@ -201,25 +326,35 @@ impl TailReceiver {
     pub(crate) fn note_committed(&mut self, file: &MetaDatafile) -> Result<(), MountError> {
         let media = self.store.media();
         let checkpoint = checkpoint_in(media, file)?;
-        // A checkpoint does not tell which operations have led to it.
-        self.diverged |= checkpoint.is_some() && self.is_ahead_of_restore();
-        let mut last = checkpoint.unwrap_or(0);
+        if let Some(sequence) = checkpoint {
+            return self.note_checkpoint(sequence);
+        }
+        let mut last = 0;
+        let mut differing = Vec::new();
         visit(media, file, |frame| {
             if frame.kind == KIND_RECORD {
                 last = Namespace::record_sequence(frame.payload)?;
-                self.diverged |= self
+                if self
                     .records
                     .get(&last)
-                    .is_some_and(|known| known != frame.payload);
+                    .is_some_and(|known| known != frame.payload)
+                {
+                    differing.push((last, frame.payload.to_vec()));
+                }
             }
             Ok(())
         })?;
+        for (sequence, record) in differing {
+            self.diverged = self.diverged || !self.confirm(sequence, &record, true)?;
+        }
         self.drop_committed(last)
     }
 
-    /// Like [`Self::note_committed`], for a checkpoint at this operation that is not local.
+    /// Like [`Self::note_committed`], for a checkpoint at this operation.
     pub(crate) fn note_checkpoint(&mut self, sequence: u64) -> Result<(), MountError> {
-        self.diverged |= self.is_ahead_of_restore();
+        // A checkpoint does not tell which operations have led to it, nor with which ids.
+        self.diverged |= self.is_ahead_of_restore()
+            || (self.with_former_ids.is_some() && !self.datafiles.is_empty());
         self.drop_committed(sequence)
     }
 
@@ -227,6 +362,7 @@ impl TailReceiver {
         self.check()?;
         self.committed = self.committed.max(last);
         self.doubted.take_if(|doubted| *doubted <= last);
+        self.with_former_ids.take_if(|former| *former <= last);
         self.records = self.records.split_off(&(last + 1));
         for (id, _) in self
             .datafiles

@@ -14,23 +14,25 @@ use crate::lease::HeldLease;
 use crate::session::{Session, requests::keys};
 use parking_lot::Mutex;
 use qsfs_proto::api::Volume;
+use qsfs_proto::internal::VolumeBreaks;
 use qsfs_zstor::id::{Epoch, KeyId, VolumeId};
 use qsfs_zstor::key::VolumeKey;
 use std::sync::Arc;
 
-#[derive(Debug, Clone, Copy)]
-struct SeenEpochs {
+#[derive(Debug)]
+struct SeenBreaks {
     /// No rollback up to this epoch has abandoned the state of the session.
     checked: Epoch,
-    /// The epoch that the last known rollback began; 0 if there was none.
+    /// The newest rollback that was ever seen. A restore of metad may have forgotten it since.
     rollback: Epoch,
+    breaks: VolumeBreaks,
 }
 
 /// Finds out whether the volume was rolled back since the session recovered its state.
 pub(in crate::session) struct RollbackWatch {
     cluster: Arc<dyn Cluster>,
     volume: VolumeId,
-    seen: Mutex<SeenEpochs>,
+    seen: Mutex<SeenBreaks>,
 }
 
 impl RollbackWatch {
@@ -38,14 +40,15 @@ impl RollbackWatch {
     pub(in crate::session) fn new(
         cluster: &Arc<dyn Cluster>,
         volume: &Volume,
-        rollback: Epoch,
+        breaks: VolumeBreaks,
     ) -> Arc<Self> {
         Arc::new(Self {
             cluster: Arc::clone(cluster),
             volume: volume.id,
-            seen: Mutex::new(SeenEpochs {
+            seen: Mutex::new(SeenBreaks {
                 checked: volume.epoch,
-                rollback,
+                rollback: breaks.rollback_epoch(),
+                breaks,
             }),
         })
     }
@@ -74,19 +77,38 @@ impl RollbackWatch {
     /// Like [`Self::is_abandoned`], but knows of all rollbacks before this call.
     pub(in crate::session) async fn is_abandoned_now(&self) -> Result<bool, MountError> {
         if !self.is_abandoned() {
-            let rollback = rollback_epoch(self.cluster.as_ref(), self.volume).await?;
-            let mut seen = self.seen.lock();
-            seen.rollback = seen.rollback.max(rollback);
+            self.read_breaks().await?;
         }
         Ok(self.is_abandoned())
     }
 
-    /// Returns the epoch that the last known rollback or restore of metad began. Both drop the tail.
+    /// Asks metad for the breaks of the volume.
+    pub(in crate::session) async fn read_breaks(&self) -> Result<VolumeBreaks, MountError> {
+        let breaks = read_breaks(self.cluster.as_ref(), self.volume).await?;
+        let mut seen = self.seen.lock();
+        seen.rollback = seen.rollback.max(breaks.rollback_epoch());
+        if breaks.last_epoch() >= seen.breaks.last_epoch() {
+            seen.breaks.clone_from(&breaks);
+        }
+        Ok(breaks)
+    }
+
+    /// Returns the epoch that the last known break began, or 0.
     pub(in crate::session) fn last_break(&self) -> Epoch {
+        self.seen.lock().breaks.last_epoch()
+    }
+
+    /// Returns the epoch that the last known rollback or start of the cluster began, even if the volume is younger.
+    pub(in crate::session) fn last_rollback_or_start(&self) -> Epoch {
         self.seen
             .lock()
             .rollback
             .max(Epoch(self.cluster.began_anew()))
+    }
+
+    /// See [`keys::after_breaks`].
+    pub(in crate::session) fn usable_key(&self, key: &VolumeKey) -> VolumeKey {
+        keys::after_breaks(key, &self.seen.lock().breaks)
     }
 
     /// Whether the last known rollback began this epoch.
@@ -100,14 +122,13 @@ impl RollbackWatch {
     }
 }
 
-/// Returns the epoch that the last rollback of a volume began, or 0.
-pub(in crate::session) async fn rollback_epoch(
+/// Returns the breaks of a volume.
+pub(in crate::session) async fn read_breaks(
     cluster: &dyn Cluster,
     volume: VolumeId,
-) -> Result<Epoch, MountError> {
-    let retention = cluster.retention(volume).await;
-    let retention = retention.map_err(MountError::metad("look for a rollback of the volume"))?;
-    Ok(retention.rollback_epoch)
+) -> Result<VolumeBreaks, MountError> {
+    let breaks = cluster.breaks(volume).await;
+    breaks.map_err(MountError::metad("look for a rollback of the volume"))
 }
 
 /// Returns the key of the kit without the rotations after the key with this id. `None` if the kit lacks that key.

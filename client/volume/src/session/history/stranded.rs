@@ -111,6 +111,7 @@ impl StrandedReporter {
     pub(in crate::session) async fn run(self: Arc<Self>) {
         let mut looked: Option<Instant> = None;
         let mut compared_start = None;
+        let mut reported_start = Some(0);
         loop {
             let start = Some(self.context.cluster.began_anew());
             if self.mount.store.fenced().is_some() && compared_start != start {
@@ -118,6 +119,14 @@ impl StrandedReporter {
                     Ok(()) => compared_start = start,
                     Err(error) => tracing::debug!(%error, "cannot look for undone pushes yet"),
                 }
+            }
+            // A cluster that has started again may have a report which this mount has withdrawn on the other side.
+            if reported_start != start
+                && !self.context.cluster.reads_copy()
+                && !self.context.cluster.is_read_only()
+            {
+                reported_start = start;
+                *self.reported.lock().await = Reported::Unknown;
             }
             if !self.is_idle_writer() || looked.is_none_or(|at| at.elapsed() >= IDLE_LOOK_EVERY) {
                 looked = Some(Instant::now());

@@ -18,6 +18,7 @@ use crate::session::{Session, SyncError};
 use crate::store::layout::StateDir;
 use qsfs_proto::api::{MetadError, Mutation, Secret, Volume};
 use qsfs_proto::backoff::Backoff;
+use qsfs_proto::internal::VolumeBreaks;
 use qsfs_zstor::id::{DatafileId, Epoch, Stream};
 use qsfs_zstor::internal::RetiredKeys;
 use qsfs_zstor::key::VolumeKey;
@@ -46,9 +47,10 @@ fn wrong_key(volume: &Volume, reason: impl ToString) -> MountError {
     }
 }
 
-/// As [`VolumeKey::after_setback`], but it warns if retired keys open data again.
-pub(in crate::session) fn after_setback(key: &VolumeKey, begun: Epoch) -> VolumeKey {
-    let usable = key.after_setback(begun);
+/// Returns the key for the present of a volume. Retired keys open data again if a break has gone back behind their
+/// retirement.
+pub(in crate::session) fn after_breaks(key: &VolumeKey, breaks: &VolumeBreaks) -> VolumeKey {
+    let usable = key.after_setback(breaks.setback_for(key.retired().count));
     if usable.retired() != key.retired() {
         tracing::warn!(
             "the volume has gone back to an earlier state, so this mount accepts data with retired keys again; run \
@@ -190,7 +192,7 @@ impl Session {
 
     /// Makes the session read and write with this key.
     pub(in crate::session) fn set_key(&self, key: &VolumeKey) {
-        let key = after_setback(key, self.rollbacks.last_break());
+        let key = self.rollbacks.usable_key(key);
         self.fetcher.set_key(key.clone());
         *self.context.key.lock() = key;
     }
@@ -208,6 +210,19 @@ impl Session {
         kit.save(&path)?;
         let key = self.context.key.lock().with_retired(retired);
         self.set_key(&key);
+        let retire = Mutation::RetireKeys {
+            volume: self.volume.id,
+            epoch: retired.epoch,
+            count: count as u64,
+        };
+        if let Err(error) = self
+            .context
+            .cluster
+            .mutate(retire, crate::push::COMMIT_DEADLINE)
+            .await
+        {
+            tracing::warn!(%error, "metad has not noted that keys are retired, so a takeover would bring them back");
+        }
         Ok(())
     }
 

@@ -329,7 +329,11 @@ impl Session {
         if !is_whole && !has_whole_tail {
             tracing::warn!("{}", crate::tail::TAIL_DISCARDED);
         }
-        let since = view.tail.log.epoch.max(self.rollbacks.last_break());
+        let since = view
+            .tail
+            .log
+            .epoch
+            .max(self.rollbacks.last_rollback_or_start());
         self.role_state().tail_intact_since = is_whole.then_some(since);
         let inventory = Inventory {
             context: context.clone(),

@@ -3,10 +3,10 @@
 use crate::error::MountError;
 use crate::fetch::reach::Reach;
 use crate::session::Session;
-use crate::session::history::rollback::rollback_epoch;
 use crate::session::role::Role;
 use crate::session::role::dead_end::{DeadEnd, Prospects, ShownHistory};
 use crate::session::view::{VolumeView, read_main_home};
+use qsfs_proto::internal::BreakKind;
 use qsfs_zstor::id::Epoch;
 use std::time::{Duration, Instant};
 
@@ -102,14 +102,12 @@ impl Session {
         view: &VolumeView,
         owners_rollback_at: &mut Option<Epoch>,
     ) -> Result<ShownHistory, MountError> {
-        let cluster = self.context.cluster.as_ref();
         let volume = &view.volume;
         if self.rollbacks.is_abandoned_at(volume.epoch).await? {
             if *owners_rollback_at != Some(volume.epoch) {
-                let fallback = cluster.fallback_epoch(&volume.name).await;
-                let fallback =
-                    fallback.map_err(MountError::metad("look for a state that was set aside"))?;
-                if fallback == Some(rollback_epoch(cluster, volume.id).await?) {
+                let breaks = self.rollbacks.read_breaks().await?;
+                let last = breaks.last_rollback();
+                if last.is_some_and(|last| last.kind == BreakKind::FallBack) {
                     return Ok(ShownHistory::WentBack);
                 }
                 *owners_rollback_at = Some(volume.epoch);

@@ -8,9 +8,8 @@ use crate::fetch::Fetcher;
 use crate::lease::HeldLease;
 use crate::lease::holder_id::are_related;
 use crate::recover::history::LocalHistory;
-use crate::recover::taken_back::{has_set_aside_state, is_recreated};
 use crate::recover::{RecoverFrom, Recovered, local_datafiles, offline, recover_as, take_back};
-use crate::session::history::rollback::rollback_epoch;
+use crate::session::history::rollback::read_breaks;
 use crate::session::role::main_home::MainHome;
 use crate::session::start::continuation::{LocalWork, StartFacts, StartsAs};
 use crate::session::view::VolumeView;
@@ -23,6 +22,7 @@ use crate::tail::link::TailLink;
 use qsfs_disk::media::Media;
 use qsfs_fs::namespace::Namespace;
 use qsfs_proto::api::{MetadError, Volume, VolumeTail};
+use qsfs_proto::internal::VolumeBreaks;
 use qsfs_tail::reader::TailReader;
 use qsfs_zstor::id::{ClientId, DatafileId, Epoch, LocationName, Stream};
 use qsfs_zstor::record::EncodingRecord;
@@ -36,8 +36,8 @@ pub(in crate::session) struct MountInputs {
     /// The epoch at which the cluster started after its last restore from a backup, as of the time when the records
     /// were read. 0 if the cluster was never restored.
     pub(in crate::session) began_anew: u64,
-    /// The epoch that the last rollback of the volume began; 0 if there was none, or if the session is offline.
-    pub(in crate::session) rollback_epoch: Epoch,
+    /// The breaks of the volume; none if the session is offline.
+    pub(in crate::session) breaks: VolumeBreaks,
     pub(in crate::session) generation: IdGeneration,
     pub(in crate::session) backends: Arc<Backends>,
     pub(in crate::session) fetcher: Arc<Fetcher>,
@@ -72,22 +72,18 @@ impl MountInputs {
         check_copy(parts, is_from_copy, &volume, &records)?;
         let backends = backends_of(parts, home);
         // Ask after the records were listed, so that no rollback can lie unnoticed between the volume and its records.
-        let (listed, rollback_epoch) = tokio::join!(
+        let (listed, breaks) = tokio::join!(
             backends.refresh(Duration::ZERO),
-            rollback_epoch(cluster.as_ref(), id)
+            read_breaks(cluster.as_ref(), id)
         );
         listed.map_err(MountError::metad("list the backends"))?;
-        let rollback_epoch = rollback_epoch?;
-        let setbacks = (began_anew, rollback_epoch);
-        let last_setback = rollback_epoch.max(Epoch(began_anew));
-        parts.key = crate::session::requests::keys::after_setback(&parts.key, last_setback);
-        let is_abandoned = note_rollback(parts, lease, &mut view, rollback_epoch)?;
+        let breaks = breaks?;
+        let rollback_epoch = breaks.rollback_epoch();
+        parts.key = crate::session::requests::keys::after_breaks(&parts.key, &breaks);
+        note_rollback(parts, lease, &mut view, rollback_epoch)?;
         let generation = IdGeneration::new(&volume, began_anew);
         block_in_place(|| generation.save(parts.media.as_ref(), &parts.dir));
-        take_back_unknown(parts, &volume, &records, setbacks, standby)?;
-        if is_abandoned {
-            take_back_set_aside(parts, &records, standby).await?;
-        }
+        take_back_unknown(parts, &volume, &records, (began_anew, &breaks), standby)?;
         let fetcher = Fetcher::new(cluster, Arc::clone(&backends), id, parts.key.clone());
         let from = RecoverFrom {
             dir: parts.dir.clone(),
@@ -157,7 +153,7 @@ impl MountInputs {
         Ok(Self {
             view,
             began_anew,
-            rollback_epoch,
+            breaks,
             generation,
             backends,
             fetcher,
@@ -192,7 +188,7 @@ impl MountInputs {
         Ok(Self {
             view,
             began_anew,
-            rollback_epoch: Epoch(0),
+            breaks: VolumeBreaks::default(),
             generation: block_in_place(|| {
                 IdGeneration::saved(parts.media.as_ref(), &parts.dir, epoch, began_anew)
             }),
@@ -265,14 +261,13 @@ async fn recover_for(
     recover_as(from, true).await
 }
 
-/// Returns whether a rollback has abandoned what the state directory has. Fails if the lease, the view or the check of
-/// the kit is from before the rollback.
+/// Fails if the lease, the view or the check of the kit is from before the last rollback.
 fn note_rollback(
     parts: &SessionParts,
     lease: Option<&HeldLease>,
     view: &mut VolumeView,
     rollback: Epoch,
-) -> Result<bool, MountError> {
+) -> Result<(), MountError> {
     let epoch = lease.map_or(view.volume.epoch, |lease| lease.epoch.get());
     let has_other_key = view.volume.key_id != parts.volume.key_id;
     if rollback > epoch || (rollback > parts.volume.epoch && has_other_key) {
@@ -292,7 +287,7 @@ fn note_rollback(
              now"
         );
     }
-    Ok(known < rollback)
+    Ok(())
 }
 
 fn tail_link(parts: &SessionParts, backends: &Arc<Backends>) -> TailLink {
@@ -302,21 +297,6 @@ fn tail_link(parts: &SessionParts, backends: &Arc<Backends>) -> TailLink {
         volume: parts.volume.id,
         key: Arc::new(parts.key.clone().into()),
     }
-}
-
-/// After a takeover has set a state aside, the local copies of its datafiles may be the last ones. They count as not
-/// pushed again, so that they are kept as stranded data.
-async fn take_back_set_aside(
-    parts: &SessionParts,
-    records: &[EncodingRecord],
-    standby: bool,
-) -> Result<(), MountError> {
-    let retention = parts.cluster.retention(parts.volume.id).await;
-    let retention = retention.map_err(MountError::metad("look for a state that was set aside"))?;
-    if has_set_aside_state(&retention) && !block_in_place(|| has_followed(parts, standby))? {
-        block_in_place(|| take_back(&parts.media, &parts.dir, records, parts.client_file.epoch()))?;
-    }
-    Ok(())
 }
 
 /// Lists the records that recovery needs; see [`RecoverFrom::records`].
@@ -403,22 +383,26 @@ fn wrote_after_backup(parts: &SessionParts, volume: &Volume, records: &[Encoding
     !saved.is_empty()
 }
 
-/// After metad was restored from a backup, or the volume from a mirror, marks the datafiles that metad has no record
-/// of as not pushed. This must come before recovery, which pushes them again or keeps them aside. Datafiles that a
-/// follower has only fetched stay as they are, and recovery drops them.
+/// After a break that may have lost pushes, marks the datafiles that metad has no record of as not pushed, because their
+/// local copies may be the last ones. This must come before recovery, which pushes them again or keeps them aside.
+/// Datafiles that a follower has only fetched stay as they are, and recovery drops them.
 fn take_back_unknown(
     parts: &mut SessionParts,
     volume: &Volume,
     records: &[EncodingRecord],
-    (began_anew, rollback): (u64, Epoch),
+    (began_anew, breaks): (u64, &VolumeBreaks),
     standby: bool,
 ) -> Result<(), MountError> {
     let known = parts.client_file.epoch();
-    if began_anew <= parts.client_file.began_anew() && !is_recreated(volume, known, rollback) {
+    let is_restored =
+        began_anew > parts.client_file.began_anew() || breaks.is_recreated_since(known);
+    if !is_restored && !breaks.has_set_aside_since(known) {
         return Ok(());
     }
     let datafiles = block_in_place(|| {
-        if has_followed(parts, standby)? && !wrote_after_backup(parts, volume, records) {
+        if has_followed(parts, standby)?
+            && !(is_restored && wrote_after_backup(parts, volume, records))
+        {
             return Ok(0);
         }
         take_back(&parts.media, &parts.dir, records, parts.client_file.epoch())
@@ -426,8 +410,8 @@ fn take_back_unknown(
     if datafiles > 0 {
         tracing::warn!(
             datafiles,
-            "the metadata nodes were restored from an older state and have no record of some datafiles, which count as \
-             not pushed again"
+            "the metadata nodes were restored from an older state, or the volume has gone back. They have no record of \
+             some datafiles, which count as not pushed again"
         );
     }
     parts.client_file.set_began_anew(began_anew);

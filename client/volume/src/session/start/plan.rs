@@ -301,7 +301,7 @@ impl SessionPlan<'_> {
             .gap
             .filter(|gap| !gap.known_here)
             .map(|gap| report_gap(gap, &namespace));
-        let rollbacks = RollbackWatch::new(&context.cluster, &volume, inputs.rollback_epoch);
+        let rollbacks = RollbackWatch::new(&context.cluster, &volume, inputs.breaks);
         let head = volume.head.datafile;
         let replica = FollowerReplica::new(&context, &namespace);
         let follower = Follower::new(&context, &fetcher, &namespace, &rollbacks, &replica, head);

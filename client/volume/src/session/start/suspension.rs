@@ -203,7 +203,7 @@ impl Session {
         Ok(SuspendedSession {
             is_writer,
             epoch: self.epoch().0,
-            last_break: self.rollbacks.last_break().0,
+            last_break: self.rollbacks.last_rollback_or_start().0,
             sequence: self.filesystem.namespace().applied_sequence(),
             in_use,
             limits: self.commanded_limits(),
@@ -246,7 +246,7 @@ impl Session {
         let continues = match is_writer {
             // A failed attempt to continue may have added operations of its own, such as those of compaction.
             true => self.recovery.sequence >= suspended.sequence,
-            false => self.rollbacks.last_break().0 == suspended.last_break,
+            false => self.rollbacks.last_rollback_or_start().0 == suspended.last_break,
         };
         if !continues || self.mount.gap.is_some() {
             let why = "the volume is no longer in the state that programs have seen";

@@ -1,6 +1,7 @@
 //! Sessions with a tail.
 
 use super::*;
+use qsfs_fs::namespace::{FileExtent, LiveBytes, Owner, Time};
 use qsfs_proto::api::FsyncMode;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
@@ -292,4 +293,114 @@ async fn a_standby_waits_for_a_tail_that_it_has_written_itself() {
     let begun = Session::begin_with(taker(&cluster, &base, 1), standby).await;
     assert!(begun.ok().is_none_or(|session| session.report().read_only));
     assert_eq!(cluster.metad().tail.log.segments, log.segments);
+}
+
+/// All extents of files and snapshots, and the counters of their datafiles.
+fn extents(session: &Session) -> (Vec<(Owner, FileExtent)>, Option<LiveBytes>) {
+    let mut all = Vec::new();
+    let counted = session
+        .filesystem
+        .namespace()
+        .references(&mut |owner, extent| {
+            all.push((owner, *extent));
+            std::ops::ControlFlow::Continue(())
+        });
+    (all, counted.unwrap())
+}
+
+/// Writes, overwrites, clones and takes snapshots at random, and returns the contents of the files.
+fn change_at_random(session: &Session, rng: &mut StdRng) -> BTreeMap<String, Vec<u8>> {
+    let mut files = BTreeMap::<String, Vec<u8>>::new();
+    for step in 0..12 {
+        let name = rng.random_range(0..3).to_string();
+        let data = contents(rng.random(), rng.random_range(1..200_000));
+        let ino = write(session, &name, &data);
+        let known = files.entry(name).or_default();
+        known.splice(..data.len().min(known.len()), data);
+        let (known, filesystem) = (known.clone(), &session.filesystem);
+        match rng.random_range(0..5) {
+            0 => drop(
+                filesystem
+                    .create_snapshot(format!("s{step}").as_bytes(), false, Time::now())
+                    .unwrap(),
+            ),
+            1 => {
+                let clone = write(session, &format!("clone-{step}"), b"");
+                let bytes = known.len() as u64;
+                assert_eq!(
+                    filesystem
+                        .copy_range((ino, 0), (clone, 0), bytes, false, Caller::current())
+                        .unwrap(),
+                    bytes
+                );
+                files.insert(format!("clone-{step}"), known);
+            }
+            2 => drop(session.local().rotate_data()),
+            _ => {}
+        }
+    }
+    tokio::task::block_in_place(|| session.filesystem.sync()).unwrap();
+    files
+}
+
+/// The former writer may have pushed these datafiles whole, and one id can have only one record.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_tail_that_is_continued_after_a_break_gets_new_ids_on_every_mount() {
+    for seed in 0..6 {
+        let (cluster, base) = cluster();
+        let mut rng = StdRng::seed_from_u64(seed);
+        let session = Session::begin(taker(&cluster, &base, 1)).await.unwrap();
+        write(&session, "old", b"committed");
+        sync(&session).await.unwrap();
+        let follower = follow(&cluster, &base).await;
+        cluster.0.lock().refuse_commits = true;
+        let files = change_at_random(&session, &mut rng);
+        follower.follow_now().await.unwrap();
+        let (_, former) = extents(&session);
+        kill(session).await;
+        let committed = cluster.back_up();
+        let mut former = Vec::from_iter(former.unwrap().into_keys());
+        former.retain(|id| !cluster.metad().records.contains_key(id));
+        cluster.restore(&committed);
+
+        // A writer may die before it has committed the new ids, or before the follower has seen them.
+        for client in 2..rng.random_range(2..5) {
+            let session = Session::begin(taker(&cluster, &base, client))
+                .await
+                .unwrap();
+            if rng.random() {
+                write_durably(&session, "other", b"x");
+                follower.follow_now().await.unwrap();
+            }
+            kill(session).await;
+        }
+        cluster.0.lock().refuse_commits = false;
+        let session = Session::begin(taker(&cluster, &base, 5)).await.unwrap();
+        sync(&session).await.unwrap();
+        assert!(
+            former
+                .iter()
+                .all(|id| !cluster.metad().records.contains_key(id))
+        );
+        let replayed = Session::begin(SessionParts {
+            read_only: true,
+            ..taker(&cluster, &base, 8)
+        })
+        .await
+        .unwrap();
+        until("the follower has the same extents", async || {
+            follower.follow_now().await.is_ok() && extents(&follower) == extents(&replayed)
+        })
+        .await;
+        assert!(extents(&session) == extents(&replayed), "seed {seed}");
+        for mount in [session, follower, replayed] {
+            for (name, data) in &files {
+                assert!(
+                    read(&mount, name).await.unwrap() == *data,
+                    "{name} of seed {seed}"
+                );
+            }
+            kill(mount).await;
+        }
+    }
 }
