@@ -6,6 +6,7 @@ use clap::Args;
 use qsfs_admin::internal::ClusterChoice;
 use qsfs_proto::api::{RetainedState, Retention};
 use qsfs_proto::clock::format_rfc3339;
+use qsfs_proto::internal::BreakKind;
 use qsfs_proto::status::SCHEMA_VERSION;
 use qsfs_zstor::id::VolumeName;
 use serde_json::{Value, json};
@@ -27,8 +28,15 @@ pub(crate) async fn run(
     let name = &arguments.volume;
     let volume = connection.volume(name).await?;
     let client = connection.client();
-    let (retention, states) =
-        tokio::try_join!(client.retention(volume.id), client.history(volume.id))?;
+    let (retention, states, breaks) = tokio::try_join!(
+        client.retention(volume.id),
+        client.history(volume.id),
+        client.breaks(volume.id)
+    )?;
+    let left = |state: &RetainedState| {
+        let mut breaks = breaks.breaks.iter();
+        breaks.find(|one| one.left_state == state.number && one.kind != BreakKind::Rollback)
+    };
     if arguments.json {
         let states: Vec<_> = states.iter().map(to_json).collect();
         return print_value(
@@ -46,7 +54,13 @@ pub(crate) async fn run(
     for (index, state) in states.iter().enumerate() {
         // Without retention, these are states that a takeover has set aside.
         let next = states.get(index + 1).filter(|_| retention.is_on());
-        let expires_ms = next.map(|next| next.time_ms + retention.retain_ms);
+        let is_kept = states[..=index]
+            .iter()
+            .filter_map(left)
+            .any(|left| left.is_kept);
+        let expires_ms = next
+            .filter(|_| !is_kept)
+            .map(|next| next.time_ms + retention.retain_ms);
         table.row(vec![
             state.number.to_string(),
             format_rfc3339(state.time_ms),
@@ -55,7 +69,11 @@ pub(crate) async fn run(
             units::bytes(state.removed_bytes),
             expires_ms.map_or("-".to_owned(), format_rfc3339),
             units::bytes(state.frees_bytes),
-            note(state, index.checked_sub(1).map(|before| &states[before])),
+            match left(state) {
+                Some(left) if left.is_kept => "left behind".to_owned(),
+                Some(_) => "left behind, discarded".to_owned(),
+                None => note(state, index.checked_sub(1).map(|before| &states[before])),
+            },
         ]);
     }
     print(&format!(

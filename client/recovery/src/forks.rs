@@ -1,15 +1,18 @@
-//! Reads what the losing side of a takeover has pushed, through the agents.
+//! Reads the branch that a break has left behind, through the agents: what the losing side of a takeover has pushed or
+//! has in its tail, or a state that was set aside.
 //!
 //! metad lists the stripes of that history. It has no key, so only a client can tell which files differ from the state
 //! that both sides have in common, and whether anything was lost at all.
 
 pub(crate) mod check;
 mod differences;
+mod retain;
+mod tail;
 
 use crate::disks::DiskError;
 use crate::disks::contents::{StripeCatalog, StripeSource};
 use crate::disks::state::{ChosenChain, JournalSearch, LabelFacts, WantedState};
-use crate::disks::volume::replay_chain;
+use crate::disks::volume::{ReplayedState, replay_chain};
 use crate::salvage::chain::{MetaSpan, follows_closely};
 use crate::unpushed::{Unpushed, UnpushedEpoch};
 use qsfs_proto::api::{MetadError, Mutation};
@@ -20,11 +23,14 @@ use qsfs_proto::internal::{VolumeFork, VolumeForks};
 use qsfs_shards::ShardClients;
 use qsfs_volume::error::MountError;
 use qsfs_volume::kit::RecoveryKit;
-use qsfs_zstor::id::{ClientId, DatafileId, Stream, VolumeId};
+use qsfs_zstor::id::{ClientId, DatafileId, Epoch, Stream, VolumeId};
 use qsfs_zstor::key::VolumeKey;
 use qsfs_zstor::random::os_rng;
 use qsfs_zstor::record::EncodingRecord;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use tail::LeftTail;
+use tokio::task::block_in_place;
 
 /// The number of datafiles whose stripes one request asks for.
 const PAGE_DATAFILES: usize = 128;
@@ -51,7 +57,9 @@ fn is_rest_local(stranded: &[DatafileId], read: Option<DatafileId>, local: &[Dat
 fn damage_of_chain(fork: &VolumeFork, chain: &ChosenChain, local: &[DatafileId]) -> Vec<String> {
     let ChosenChain { spans, newer } = chain;
     let mut damage = Vec::from_iter(newer.as_ref().map(ToString::to_string));
+    // A branch that has only a tail may continue a volume without any journal.
     if damage.is_empty()
+        && fork.stranded != [DatafileId(0)]
         && spans
             .iter()
             .all(|span| Some(&span.id) != fork.stranded.last())
@@ -69,6 +77,16 @@ fn damage_of_chain(fork: &VolumeFork, chain: &ChosenChain, local: &[DatafileId])
         );
     }
     damage
+}
+
+/// A branch at the end of its journals and its tail.
+struct Branch {
+    search: JournalSearch,
+    chain: ChosenChain,
+    /// The epoch of its last writer.
+    epoch: Epoch,
+    state: ReplayedState,
+    is_tail_whole: bool,
 }
 
 /// The access to the forks of one volume, which need not be known to the winning side.
@@ -132,7 +150,41 @@ impl ForkReader {
         Ok(stripes)
     }
 
-    /// Finds the files of a stranded history that differ from the common state. `scratch` must be an empty private
+    async fn replay(&self, fork: &VolumeFork, scratch: &Path) -> Result<Branch, DiskError> {
+        let mut stripes = self
+            .meta_stripes(&[&fork.common[..], &fork.stranded].concat())
+            .await?;
+        stripes.retain(|stripe| stripe.epoch < fork.epoch);
+        let of_tail = fork.tail.iter().map(|segment| segment.id.epoch);
+        let epoch = stripes
+            .iter()
+            .map(|stripe| stripe.epoch)
+            .chain(of_tail)
+            .max();
+        let mut search =
+            JournalSearch::of_stripes(self.shard_clients().await?, stripes, &self.key, scratch);
+        let chain = search
+            .choose(WantedState::Newest, &LabelFacts::default())
+            .await?;
+        let mut state = block_in_place(|| replay_chain(scratch, search.files(&chain.spans)))?;
+        let agents = Arc::new(LeftTail {
+            clients: self.shard_clients().await?,
+            volume: self.volume,
+            key: self.key.clone(),
+        });
+        let is_tail_whole = state
+            .follow_tail(agents, &fork.tail, (&search, &chain.spans))
+            .await?;
+        Ok(Branch {
+            search,
+            chain,
+            epoch: epoch.unwrap_or(fork.former_epoch),
+            state,
+            is_tail_whole,
+        })
+    }
+
+    /// Finds the files of a branch that differ from the common state. `scratch` must be an empty private
     /// directory, and must exist for as long as the result is used. `local` is exported beside it. Blocks.
     pub async fn load(
         &self,
@@ -140,23 +192,23 @@ impl ForkReader {
         local: &[&Unpushed],
         scratch: &Path,
     ) -> Result<Unpushed, DiskError> {
-        let mut stripes = self
-            .meta_stripes(&[&fork.common[..], &fork.stranded].concat())
-            .await?;
-        stripes.retain(|stripe| stripe.epoch < fork.epoch);
-        let epoch = stripes
-            .iter()
-            .map(|stripe| stripe.epoch)
-            .max()
-            .unwrap_or(fork.former_epoch);
-        let mut search =
-            JournalSearch::of_stripes(self.shard_clients().await?, stripes, &self.key, scratch);
+        let Branch {
+            mut search,
+            chain,
+            epoch,
+            state,
+            is_tail_whole,
+        } = self.replay(fork, scratch).await?;
         let label = LabelFacts::default();
-        let chain = search.choose(WantedState::Newest, &label).await?;
         let local = local
             .iter()
             .find(|local| local.kept.epoch == epoch && !local.lacks_earlier_changes());
         let mut damage = damage_of_chain(fork, &chain, local.map_or(&[], |local| &local.journals));
+        if !is_tail_whole {
+            damage.push(
+                "a part of its tail cannot be read, so its last changes may be missing".to_owned(),
+            );
+        }
         let spans = chain.spans;
         let common = match search
             .choose(WantedState::Journal(fork.head, fork.former_epoch), &label)
@@ -175,7 +227,7 @@ impl ForkReader {
         let common = replay_chain(&common_dir, search.files(&common))?;
         let catalog = StripeCatalog::Metad(Box::new(self.client.clone()));
         let clients = self.shard_clients().await?;
-        let losing = replay_chain(scratch, search.files(&spans))?.finish(
+        let losing = state.finish(
             |uses| {
                 Box::new(StripeSource::of_catalog(
                     catalog,

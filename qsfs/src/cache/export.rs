@@ -62,6 +62,8 @@ struct EpochExport {
     journal: Option<DatafileId>,
     /// The takeover that has left the changes on the backends.
     fork: Option<Epoch>,
+    /// The number of the state, if a takeover has set it aside.
+    set_aside: Option<u64>,
     /// The local datafiles that have the changes.
     datafiles: BTreeSet<DatafileId>,
     exported: Option<Exported>,
@@ -165,7 +167,18 @@ async fn run_with_kit(
     let kit = RecoveryKit::load(path)?;
     let connection = cluster.connect_with_kit(&kit)?;
     let reader = ForkReader::new(connection.context(), &kit)?;
-    let mut found = load_pushed(&reader, &forks::stranded(&reader).await?, &[]).await?;
+    let left = forks::stranded(&reader).await?;
+    let mut found = load_pushed(&reader, &left.forks, &[]).await?;
+    let set_aside = load_pushed(&reader, &left.set_aside, &[]).await?;
+    found.extend(
+        set_aside
+            .into_iter()
+            .zip(&left.set_aside)
+            .map(|(one, listed)| EpochExport {
+                set_aside: Some(listed.state),
+                ..one
+            }),
+    );
     if let Some(target) = &arguments.to {
         let notes = ForkNotes::of(&connection, kit.volume_id);
         note_forks(&found, notes.as_ref());
@@ -204,6 +217,7 @@ fn load_local(
             unpushed: Unpushed::load_with_lost(media, state, (kept, lost), scratch.path())?,
             journal: None,
             fork: None,
+            set_aside: None,
             exported: None,
             _scratch: scratch,
         });
@@ -224,6 +238,7 @@ async fn load_pushed(
             unpushed: reader.load(fork, &local, scratch.path()).await?,
             journal: fork.stranded.last().copied(),
             fork: Some(fork.epoch),
+            set_aside: None,
             datafiles: BTreeSet::new(),
             exported: None,
             _scratch: scratch,
@@ -251,7 +266,7 @@ async fn with_pushed(
         let (connection, kit) = qsfs_admin::stranded::connect_in(cluster, state)?;
         let reader = ForkReader::new(connection.context(), &kit)?;
         let notes = ForkNotes::of(&connection, kit.volume_id);
-        anyhow::Ok((forks::stranded(&reader).await?, reader, notes))
+        anyhow::Ok((forks::stranded(&reader).await?.forks, reader, notes))
     };
     let (mut found, notes) = match asked.await {
         Ok((forks, reader, notes)) => (load_pushed(&reader, &forks, &local).await?, notes),
@@ -297,8 +312,16 @@ fn create_target(target: &Path) -> anyhow::Result<PathBuf> {
 }
 
 impl EpochExport {
+    /// The name of the directory that gets the files.
+    fn name(&self) -> String {
+        match self.set_aside {
+            Some(state) => format!("state-{state}"),
+            None => format!("epoch-{}", self.unpushed.kept.epoch),
+        }
+    }
+
     fn write_to(&mut self, target: &Path) {
-        let target = target.join(format!("epoch-{}", self.unpushed.kept.epoch));
+        let target = target.join(self.name());
         let runtime = Handle::current();
         self.exported = Some(tokio::task::block_in_place(|| {
             self.unpushed.export(&target, &runtime)
@@ -325,10 +348,9 @@ fn describe_copy(tree: &Path) -> String {
 /// Whether all changes of the same writer were exported. The part on the backends may have left files to the local
 /// part, and the other way round.
 fn is_epoch_complete(found: &[EpochExport], one: &EpochExport) -> bool {
-    let epoch = one.unpushed.kept.epoch;
     found
         .iter()
-        .all(|other| other.unpushed.kept.epoch != epoch || other.is_complete())
+        .all(|other| other.name() != one.name() || other.is_complete())
 }
 
 /// Notes for `qsfs cache discard --volume` how far the export of each history on the backends has come.
@@ -505,6 +527,7 @@ fn as_json(found: &EpochExport) -> Value {
         "epoch": unpushed.kept.epoch.0,
         "dir": unpushed.kept.dir,
         "journal": found.journal.map(|journal| journal.0),
+        "state": found.set_aside,
         "aside": unpushed.kept.aside,
         "changed": unpushed.changed.iter().map(changed).collect::<Vec<_>>(),
         "damage": unpushed.damage,
@@ -537,7 +560,7 @@ fn show(
     if found.is_empty() && write_behind.is_empty() {
         return print("nothing to export: no unpushed data was left behind here\n");
     }
-    for EpochExport {
+    for one @ EpochExport {
         unpushed,
         exported,
         journal,
@@ -554,9 +577,11 @@ fn show(
         let count = unpushed.changed.len();
         print(&match journal {
             Some(journal) => format!(
-                "epoch {}, on the backends as the state journal-{journal}: {count} files and directories differ from \
-                 the state that the takeover has continued\n",
-                kept.epoch
+                "epoch {}, on the backends as the state {}: {count} files and directories differ from the state that \
+                 the volume has continued\n",
+                kept.epoch,
+                one.set_aside
+                    .map_or(format!("journal-{journal}"), |state| state.to_string())
             ),
             None => format!(
                 "epoch {}, in {}: {count} files and directories changed since the last push that the volume has; \
@@ -568,7 +593,7 @@ fn show(
         match (exported, target) {
             (Some(exported), Some(target)) => print(&format!(
                 "written to {}: {} files and directories ({}){}\n",
-                target.join(format!("epoch-{}", kept.epoch)).display(),
+                target.join(one.name()).display(),
                 exported.written,
                 units::bytes(exported.bytes),
                 match exported.known {

@@ -5,7 +5,7 @@ use anyhow::Context as _;
 use qsfs_admin::connection::ClusterConnection;
 use qsfs_fuse_client::run::MountOptions;
 use qsfs_proto::api::Mutation;
-use qsfs_proto::internal::VolumeFork;
+use qsfs_proto::internal::{VolumeFork, VolumeForks};
 use qsfs_recovery::internal::{ForkCheck, ForkReader};
 use qsfs_volume::store::layout::StateDir;
 use qsfs_zstor::id::{DatafileId, Epoch, VolumeId};
@@ -28,8 +28,8 @@ pub(crate) async fn check(options: MountOptions) {
     check.run().await;
 }
 
-/// Returns the forks that have stranded journals.
-pub(super) async fn stranded(reader: &ForkReader) -> anyhow::Result<Vec<VolumeFork>> {
+/// Returns the forks that have stranded journals, and the states that are set aside.
+pub(super) async fn stranded(reader: &ForkReader) -> anyhow::Result<VolumeForks> {
     let deadline = Instant::now() + SEARCH_WAIT_MAX;
     let mut found = reader.forks().await?;
     while found.unsearched > 0 && Instant::now() < deadline {
@@ -43,19 +43,117 @@ pub(super) async fn stranded(reader: &ForkReader) -> anyhow::Result<Vec<VolumeFo
         ));
     }
     found.forks.retain(|fork| !fork.stranded.is_empty());
-    Ok(found.forks)
+    Ok(found)
 }
 
-/// Returns the newest journal of each stranded history, with the epoch of the takeover that has left it behind.
-pub(super) async fn newest_journals(
-    connection: &ClusterConnection,
+/// Branches of one volume on the backends that are to be discarded.
+pub(crate) struct LeftBranches {
     volume: VolumeId,
-) -> anyhow::Result<Vec<(Epoch, DatafileId)>> {
-    let forks = connection.client().forks(volume).await?.forks;
-    Ok(forks
-        .iter()
-        .filter_map(|fork| Some((fork.epoch, *fork.stranded.last()?)))
-        .collect())
+    found: VolumeForks,
+    notes: Option<ForkNotes>,
+}
+
+fn newest_journal(fork: &VolumeFork) -> DatafileId {
+    fork.stranded.last().copied().unwrap_or_default()
+}
+
+impl LeftBranches {
+    async fn all(connection: &ClusterConnection, volume: VolumeId) -> anyhow::Result<Self> {
+        let mut found = connection.client().forks(volume).await?;
+        found.forks.retain(|fork| !fork.stranded.is_empty());
+        let notes = ForkNotes::of(connection, volume);
+        Ok(Self {
+            volume,
+            found,
+            notes,
+        })
+    }
+
+    /// The stranded branches, and the states that are set aside if this user has begun to export them.
+    pub(super) async fn stranded(
+        connection: &ClusterConnection,
+        volume: VolumeId,
+    ) -> anyhow::Result<Self> {
+        let mut all = Self::all(connection, volume).await?;
+        let notes = all.notes.as_ref();
+        let has_begun =
+            |state: &VolumeFork| notes.is_some_and(|notes| notes.path(state.epoch).exists());
+        if !all.found.set_aside.iter().all(has_begun) {
+            all.found.set_aside.clear();
+        }
+        Ok(all)
+    }
+
+    /// The stranded branches that end with these journals.
+    pub(super) async fn ending_with(
+        connection: &ClusterConnection,
+        volume: VolumeId,
+        journals: &[DatafileId],
+    ) -> anyhow::Result<Self> {
+        let mut all = Self::all(connection, volume).await?;
+        all.found.set_aside.clear();
+        all.found
+            .forks
+            .retain(|fork| journals.contains(&newest_journal(fork)));
+        Ok(all)
+    }
+
+    /// The states that are set aside.
+    pub(crate) async fn set_aside(
+        connection: &ClusterConnection,
+        volume: VolumeId,
+    ) -> anyhow::Result<Self> {
+        let mut all = Self::all(connection, volume).await?;
+        all.found.forks.clear();
+        // Older metadata nodes do not list these states.
+        if all.found.set_aside.is_empty() {
+            all.found.set_aside.push(VolumeFork::default());
+        }
+        Ok(all)
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.found.forks.is_empty() && self.found.set_aside.is_empty()
+    }
+
+    /// Whether an export of this user has begun, but lacks a part of these branches.
+    pub(crate) fn has_left_out(&self) -> bool {
+        let mut all = self.found.forks.iter().chain(&self.found.set_aside);
+        let notes = self.notes.as_ref();
+        notes.is_some_and(|notes| {
+            all.any(|fork| notes.has_left_out(fork.epoch, newest_journal(fork)))
+        })
+    }
+
+    /// Discards the branches if `apply` is set, and returns the plan.
+    pub(crate) async fn discard(
+        &self,
+        connection: &ClusterConnection,
+        apply: bool,
+    ) -> anyhow::Result<String> {
+        let volume = self.volume;
+        let mut names = Vec::new();
+        let mut mutations = Vec::new();
+        for journal in self.found.forks.iter().map(newest_journal) {
+            names.push(format!("journal-{journal}"));
+            mutations.push(Mutation::SettleFork {
+                volume,
+                journal,
+                discard: true,
+            });
+        }
+        let set_aside = &self.found.set_aside;
+        names.extend(set_aside.iter().map(|one| format!("state {}", one.state)));
+        mutations.extend((!set_aside.is_empty()).then_some(Mutation::DiscardSetAside { volume }));
+        for mutation in mutations.into_iter().filter(|_| apply) {
+            connection.apply(mutation).await?;
+        }
+        Ok(format!(
+            "delete for good what a takeover or a restore has left on the backends, with its snapshots ({})\n\
+             `qsfs cache export` lists the files",
+            names.join(", ")
+        ))
+    }
 }
 
 /// What this user has exported of the stranded histories of a volume, with a kit or with any state directory.
@@ -89,7 +187,7 @@ impl ForkNotes {
     }
 
     /// Whether an export has begun, but lacks some of the changes up to this journal.
-    pub(super) fn has_left_out(&self, fork: Epoch, journal: DatafileId) -> bool {
+    fn has_left_out(&self, fork: Epoch, journal: DatafileId) -> bool {
         std::fs::read_to_string(self.path(fork)).is_ok_and(|text| text != journal.to_string())
     }
 }
@@ -118,31 +216,4 @@ pub(super) fn exported(state: &StateDir) -> Vec<DatafileId> {
             .ok()
     });
     ids.map(DatafileId).collect()
-}
-
-/// Discards the histories that end with these journals if `apply` is set, and returns the plan.
-pub(super) async fn discard(
-    connection: &ClusterConnection,
-    volume: VolumeId,
-    journals: &[DatafileId],
-    apply: bool,
-) -> anyhow::Result<String> {
-    for &journal in journals.iter().filter(|_| apply) {
-        connection
-            .apply(Mutation::SettleFork {
-                volume,
-                journal,
-                discard: true,
-            })
-            .await?;
-    }
-    let states: Vec<_> = journals
-        .iter()
-        .map(|journal| format!("journal-{journal}"))
-        .collect();
-    Ok(format!(
-        "delete for good what the losing side of a takeover has pushed, with its snapshots ({})\n\
-         `qsfs cache export` lists the files",
-        states.join(", ")
-    ))
 }

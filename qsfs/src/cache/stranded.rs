@@ -3,7 +3,7 @@
 //! An owner who has run an export relies on it. So a discard deletes nothing that this export has left out, unless the
 //! owner accepts that loss. Without an export, the owner gives the changes up unseen, and the plan says so.
 
-use super::forks::{self, ForkNotes};
+use super::forks::{self, LeftBranches};
 use super::write_behind::size_of_tree;
 use crate::exit::CommandError;
 use crate::output::{print, print_plan};
@@ -116,19 +116,14 @@ async fn delete_pushed(
         (Err(_), Ok(id)) => id,
         (Err(error), Err(_)) => return Err(error),
     };
-    let newest = forks::newest_journals(connection, volume).await?;
-    if newest.is_empty() {
+    let branches = LeftBranches::stranded(connection, volume).await?;
+    if branches.is_empty() {
         return print(
             "nothing to discard on the backends; for the changes of a machine, give --state-dir or --client\n",
         );
     }
-    let is_left_out = ForkNotes::of(connection, volume).is_some_and(|notes| {
-        let mut newest = newest.iter();
-        newest.any(|(fork, journal)| notes.has_left_out(*fork, *journal))
-    });
-    let warning = arguments.check_export(is_left_out, "--kit FILE")?;
-    let journals = Vec::from_iter(newest.into_iter().map(|(_, journal)| journal));
-    let plan = forks::discard(connection, volume, &journals, arguments.apply).await?;
+    let warning = arguments.check_export(branches.has_left_out(), "--kit FILE")?;
+    let plan = branches.discard(connection, arguments.apply).await?;
     print_plan(&(plan + warning), arguments.apply)
 }
 
@@ -143,16 +138,11 @@ async fn delete_exported(
         return Ok(false);
     }
     let (connection, kit) = connect_in(cluster, state)?;
-    let newest = forks::newest_journals(&connection, kit.volume_id).await?;
-    let mut journals = Vec::from_iter(newest.into_iter().map(|(_, journal)| journal));
-    journals.retain(|journal| exported.contains(journal));
-    if !journals.is_empty() {
-        print_plan(
-            &forks::discard(&connection, kit.volume_id, &journals, apply).await?,
-            apply,
-        )?;
+    let branches = LeftBranches::ending_with(&connection, kit.volume_id, &exported).await?;
+    if !branches.is_empty() {
+        print_plan(&branches.discard(&connection, apply).await?, apply)?;
     }
-    Ok(!journals.is_empty())
+    Ok(!branches.is_empty())
 }
 
 async fn end_finding(

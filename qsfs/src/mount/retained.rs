@@ -13,12 +13,13 @@ use qsfs_fuse_client::internal::{RoleOptions, run_with_roles};
 use qsfs_fuse_client::run::{MountOptions, Mounted, RunOptions};
 use qsfs_proto::ErrorKind;
 use qsfs_proto::api::RetainedState;
+use qsfs_proto::client::MetadClient;
 use qsfs_proto::clock::format_utc;
 use qsfs_volume::certificate;
 use qsfs_volume::error::MountError;
 use qsfs_volume::kit::RecoveryKit;
 use qsfs_volume::store::layout::StateDir;
-use qsfs_zstor::id::ClientId;
+use qsfs_zstor::id::{ClientId, VolumeId};
 use qsfs_zstor::random::os_rng;
 use std::time::Duration;
 use tokio::sync::oneshot;
@@ -106,7 +107,9 @@ impl SourceMount<'_> {
         }
         let client = context.client(ClientId::random(&mut os_rng()))?;
         let volume = client.volume(&self.source.volume).await?;
-        find_state(&client, &volume, name).await
+        let state = find_state(&client, &volume, name).await?;
+        warn_of_missing_tail(&client, volume.id, state.number).await;
+        Ok(state)
     }
 
     /// Finds the retained state after the snapshot has failed with `error`. If there is none, the error has both
@@ -134,6 +137,25 @@ impl SourceMount<'_> {
                 describe(&state)
             ));
         }
+    }
+}
+
+/// The mount of a branch that was left behind does not wait for the segments of its tail whose disks are down.
+async fn warn_of_missing_tail(client: &MetadClient, volume: VolumeId, state: u64) {
+    let (Ok(left), Ok(readable)) = tokio::join!(
+        client.forks(volume),
+        client.set_aside_tail(volume, Some(state))
+    ) else {
+        return;
+    };
+    let mut branches = left.forks.iter().chain(&left.set_aside);
+    if branches
+        .any(|branch| branch.state == state && branch.tail.len() > readable.log.segments.len())
+    {
+        notice(&format!(
+            "warning: state {state} may lack its last changes, because disks with its tail are down. Mount it again \
+             when they are back"
+        ));
     }
 }
 

@@ -1,10 +1,13 @@
 //! A takeover while the remaining homes lack a part of the newest state: it continues from the state that they have.
 
 use super::{LOOK_EVERY, WAIT_MAX};
+use crate::cache::forks::LeftBranches;
+use crate::exit::CommandError;
 use crate::output::{notice, print, print_plan};
 use crate::units;
 use anyhow::bail;
 use qsfs_admin::connection::ClusterConnection;
+use qsfs_proto::ErrorKind;
 use qsfs_proto::api::{Mutation, Verdict};
 use qsfs_proto::client::MetadClient;
 use qsfs_proto::clock::format_utc;
@@ -148,18 +151,27 @@ pub(super) async fn discard_newer(
         .iter()
         .map(|finding| finding.subject.as_str())
         .collect();
-    if apply {
-        for name in &names {
-            let volume = connection.volume(&name.parse()?).await?.id;
-            connection
-                .apply(Mutation::DiscardSetAside { volume })
-                .await?;
+    let mut all = Vec::new();
+    for name in &names {
+        let volume = connection.volume(&name.parse()?).await?.id;
+        let branches = LeftBranches::set_aside(connection, volume).await?;
+        if branches.has_left_out() {
+            let text = format!(
+                "the export has left out a part of what is set aside of {name}, so nothing is discarded. Repeat `qsfs \
+                 cache export --kit FILE --to DIR` until it exits with 0, or give the rest up with `qsfs cache discard \
+                 --volume {name} --apply --accept-loss`"
+            );
+            return Err(CommandError::new(ErrorKind::FindingsRemain, text).into());
         }
+        all.push(branches);
+    }
+    for branches in all {
+        branches.discard(connection, apply).await?;
     }
     let plan = format!(
         "discard what takeovers have set aside of {}\n\
          The files that only those states have are deleted for good. Retention may not keep them whole.\n\
-         Many of them may still be readable: first mount or extract those states of `qsfs history`",
+         Many of them may still be readable: first get them with `qsfs cache export --kit FILE --to DIR`",
         names.join(", ")
     );
     print_plan(&plan, apply)

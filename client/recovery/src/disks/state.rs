@@ -15,6 +15,7 @@ use crate::salvage::chain::{
 };
 use crate::salvage::meta_file::{self, FetchedMeta, UnusableMeta};
 use qsfs_disk::media::{DiskMedia, Media};
+use qsfs_fs::internal::RenamableRecord;
 use qsfs_fs::namespace::Namespace;
 use qsfs_shards::ShardClients;
 use qsfs_volume::recover::replay::{MetaDatafile, visit};
@@ -357,7 +358,9 @@ impl JournalSearch {
         };
         // After a takeover, the next writer pushes the operations of the tail again.
         let last = self.record_at(&[span], span.last);
-        let is_repeated = last.is_some() && last == self.record_at(chain, span.last);
+        let versions = last.zip(self.record_at(chain, span.last));
+        let is_repeated =
+            versions.is_some_and(|(one, other)| RenamableRecord(&one).is_same_as(&other));
         Ok((!is_repeated).then_some(StateRemark::OtherHistory {
             journal: name.0,
             time_ms,

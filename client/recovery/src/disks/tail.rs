@@ -10,10 +10,14 @@ use super::gaps::GapReplay;
 use super::versions::written_by;
 use crate::salvage::chain::MetaSpan;
 use bytes::Bytes;
+use qsfs_fs::internal::RenamableRecord;
 use qsfs_fs::namespace::{Ino, Namespace, Operation};
 use qsfs_fs::store_api::DataExtent;
+use qsfs_proto::api::{TailLog, TailSegment};
 use qsfs_tail::entry::TailItem;
 use qsfs_tail::internal::StoredTailFile;
+use qsfs_tail::reader::TailReader;
+use qsfs_tail::{TailCluster, TailError};
 use qsfs_volume::recover::replay::MetaDatafile;
 use qsfs_zstor::id::{DatafileId, Epoch, VolumeId};
 use qsfs_zstor::key::VolumeKey;
@@ -23,6 +27,7 @@ use std::fs::File;
 use std::ops::{ControlFlow, Range};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 /// The file contents that came from the tail. Each datafile is a temporary file.
 #[derive(Debug)]
@@ -125,13 +130,19 @@ enum TailStop {
     Failed(DiskError),
 }
 
+/// Returns the CRC-32 of a record without its ids of datafiles, which the writer after a break changes.
+pub(super) fn checksum_of(record: &[u8]) -> u32 {
+    let without_ids = RenamableRecord(record).with_ids(|_| DatafileId(0));
+    crc32fast::hash(without_ids.as_deref().unwrap_or(record))
+}
+
 /// Applies tails to a namespace that is at the head.
 pub(super) struct TailReplay<'a> {
     pub(super) volume: VolumeId,
     pub(super) key: &'a VolumeKey,
     pub(super) namespace: &'a Namespace,
     pub(super) data: &'a mut TailData,
-    /// The CRC-32 of the records from the head's last operation on, as far as they are known.
+    /// The checksums of the records from the head's last operation on, as far as they are known.
     pub(super) known: BTreeMap<u64, u32>,
 }
 
@@ -161,6 +172,51 @@ impl TailReplay<'_> {
                 .filter(|_| newest.operations == operations),
             ..newest
         })
+    }
+
+    /// Applies the segments that agents have, in their order. Returns false if some operations may be missing.
+    pub(super) async fn follow(
+        mut self,
+        agents: Arc<dyn TailCluster>,
+        segments: &[TailSegment],
+    ) -> Result<bool, DiskError> {
+        let head = self.namespace.applied_sequence();
+        let mut is_whole = true;
+        for segment in segments {
+            let applied = self.namespace.applied_sequence();
+            let mut is_read = false;
+            // A reader of a present tail stops at the shortest copy, and at any member that is down.
+            for &member in &segment.members {
+                let one = TailSegment {
+                    members: vec![member],
+                    acknowledged: None,
+                    ..segment.clone()
+                };
+                let log = TailLog {
+                    segments: vec![one],
+                    ..TailLog::default()
+                };
+                let mut stop = None;
+                let mut sink = |items: Vec<TailItem>| {
+                    stop = items
+                        .into_iter()
+                        .try_for_each(|item| self.apply(item, head))
+                        .err();
+                    stop.as_ref().map_or(Ok(()), |_| Err(TailError::Gap(0)))
+                };
+                let read = TailReader::new(Arc::clone(&agents))
+                    .follow(&log, &mut sink)
+                    .await;
+                is_read |= match stop {
+                    Some(TailStop::Failed(error)) => return Err(error),
+                    Some(TailStop::Foreign) => true,
+                    Some(TailStop::Gap(_)) | None => read.is_ok(),
+                };
+            }
+            // A segment that goes on without a gap has repeated what the former ones lacked.
+            is_whole = is_read && (is_whole || self.namespace.applied_sequence() > applied);
+        }
+        Ok(is_whole)
     }
 
     fn apply_epoch(
@@ -221,7 +277,7 @@ impl TailReplay<'_> {
             return Ok(());
         }
         let operation = Operation::decode(&item.bytes).map_err(|_| TailStop::Foreign)?;
-        let checksum = crc32fast::hash(&item.bytes);
+        let checksum = checksum_of(&item.bytes);
         let fits = match self.known.get(&item.sequence) {
             Some(known) => *known == checksum,
             // If a checkpoint has replaced the journal with that operation, only the time can be compared.

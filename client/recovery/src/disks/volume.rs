@@ -8,7 +8,7 @@ use super::mirror::earlier::EarlierMirrorStates;
 use super::mirror::set::MirrorSet;
 use super::remark::StateRemark;
 use super::state::{ChosenChain, JournalSearch, LabelFacts, WantedState};
-use super::tail::{TailBeyondGap, TailData, TailOutcome, TailReplay, newest_time};
+use super::tail::{TailBeyondGap, TailData, TailOutcome, TailReplay, checksum_of, newest_time};
 use super::{BackendFiles, DiskError};
 use crate::fsck::COUNTED_ID_MAX;
 use crate::salvage::chain::MetaSpan;
@@ -18,6 +18,7 @@ use qsfs_disk::media::{DiskMedia, Media};
 use qsfs_fs::filesystem::{Caller, FileSystem, FileSystemOptions};
 use qsfs_fs::namespace::{Namespace, NamespaceError, Operation, Owner};
 use qsfs_proto::api::{SEGMENTS_MAX, TailSegment, Volume};
+use qsfs_tail::TailCluster;
 use qsfs_tail::internal::StoredTailFile;
 use qsfs_volume::error::MountError;
 use qsfs_volume::kit::RecoveryKit;
@@ -302,16 +303,7 @@ impl VolumeDisks {
     ) -> Result<ReplayedState, DiskError> {
         let mut state = replay_chain(&self.scratch, search.files(chain))?;
         if let Some(until) = tail_until.filter(|_| state.failure.is_none()) {
-            let sequence = state.namespace.applied_sequence();
-            let last = search.record_at(chain, sequence);
-            let known = last.map(|record| (sequence, crc32fast::hash(&record)));
-            let replay = TailReplay {
-                volume: self.volume,
-                key: &self.key,
-                namespace: &state.namespace,
-                data: &mut state.data,
-                known: known.into_iter().collect(),
-            };
+            let replay = state.tail_replay((self.volume, &self.key), search, chain);
             let head_epoch = chain.last().map(|head| head.epoch);
             let from = head_epoch.max(
                 label
@@ -389,6 +381,45 @@ impl ReplayedState {
             }
             Err(error) => Err(error.into()),
         }
+    }
+
+    /// Whether an operation of the chain did not fit.
+    pub(crate) const fn has_failed(&self) -> bool {
+        self.failure.is_some()
+    }
+
+    /// Prepares to apply a tail. The namespace must be at the end of `chain`.
+    fn tail_replay<'a>(
+        &'a mut self,
+        (volume, key): (VolumeId, &'a VolumeKey),
+        search: &JournalSearch,
+        chain: &[MetaSpan],
+    ) -> TailReplay<'a> {
+        let sequence = self.namespace.applied_sequence();
+        let last = search.record_at(chain, sequence);
+        let known = last.map(|record| (sequence, checksum_of(&record)));
+        TailReplay {
+            volume,
+            key,
+            namespace: &self.namespace,
+            data: &mut self.data,
+            known: known.into_iter().collect(),
+        }
+    }
+
+    /// Applies a tail that agents have. Returns false if some of its operations may be missing.
+    pub(crate) async fn follow_tail(
+        &mut self,
+        agents: Arc<dyn TailCluster>,
+        segments: &[TailSegment],
+        (search, chain): (&JournalSearch, &[MetaSpan]),
+    ) -> Result<bool, DiskError> {
+        if segments.is_empty() || self.has_failed() {
+            return Ok(segments.is_empty());
+        }
+        let key = agents.key();
+        let replay = self.tail_replay((agents.volume(), &key), search, chain);
+        replay.follow(agents, segments).await
     }
 
     /// Adds the changes that follow a gap. Returns false if there are none, or if the replay of the chain has failed.

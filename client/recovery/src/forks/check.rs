@@ -1,4 +1,5 @@
-//! Ends the findings about a losing side that has lost nothing. Every mount of the volume runs this check.
+//! Ends the findings about a losing side that has lost nothing. Every mount of the volume runs this check. If
+//! something is lost, the writer makes a retained state of it.
 //!
 //! Nothing is lost if the last change of a user has reached the winning side through the tail, and only housekeeping
 //! came after it. Whatever cannot be read counts as lost.
@@ -6,11 +7,13 @@
 use super::ForkReader;
 use crate::salvage::meta_file;
 use qsfs_disk::media::{DiskMedia, Media};
+use qsfs_fs::internal::RenamableRecord;
 use qsfs_fs::namespace::{Action, Operation};
 use qsfs_proto::backoff::Backoff;
 use qsfs_proto::context::Context;
 use qsfs_proto::internal::{VolumeFork, VolumeForks};
 use qsfs_shards::ShardClients;
+use qsfs_volume::control::{Client, requests};
 use qsfs_volume::error::MountError;
 use qsfs_volume::kit::RecoveryKit;
 use qsfs_volume::recover::replay::{MetaDatafile, checkpoint_in, visit};
@@ -32,7 +35,7 @@ const JOURNALS_MAX: usize = 256;
 /// A larger meta datafile is a checkpoint, and is not fetched.
 const JOURNAL_BYTES_MAX: u64 = 128 << 20;
 
-type CheckFailure = Box<dyn std::error::Error + Send + Sync>;
+pub(super) type CheckFailure = Box<dyn std::error::Error + Send + Sync>;
 
 /// What the check needs to know of a journal. A checkpoint has no `first` operation.
 #[derive(Debug, Default)]
@@ -193,7 +196,8 @@ impl<'a> Comparison<'a> {
             self.winning.iter().any(|file| {
                 let mut is_found = false;
                 let scan = visit(&disk(), file, |frame| {
-                    is_found |= frame.kind == KIND_RECORD && frame.payload == record;
+                    is_found |= frame.kind == KIND_RECORD
+                        && RenamableRecord(frame.payload).is_same_as(record);
                     Ok(())
                 });
                 is_found && scan.is_ok()
@@ -230,6 +234,11 @@ impl<'a> Comparison<'a> {
     }
 }
 
+/// Until the volume has gone on, the former writer can still continue the branch.
+fn needs_state(fork: &VolumeFork) -> bool {
+    !fork.stranded.is_empty() && fork.state == 0 && !fork.successors.is_empty()
+}
+
 /// The task of a mount that checks the forks of its volume.
 #[derive(Debug)]
 pub struct ForkCheck {
@@ -260,7 +269,7 @@ impl ForkCheck {
     /// Returns whether anything has changed since `checked`.
     async fn check_news(
         &self,
-        checked: &mut (VolumeForks, Vec<UnpushedEpoch>),
+        checked: &mut (VolumeForks, Vec<UnpushedEpoch>, bool),
     ) -> Result<bool, CheckFailure> {
         let dir = &self.state_dir;
         let (kit, context) = block_in_place(|| {
@@ -272,9 +281,13 @@ impl ForkCheck {
             Ok::<_, CheckFailure>((kit, context.keeping_addresses_in_dir(dir.root())))
         })?;
         let reader = ForkReader::new(&context, &kit)?;
+        let forks = reader.forks().await?;
+        let may_retain =
+            forks.unsearched == 0 && forks.forks.iter().any(needs_state) && self.is_writer().await;
         let news = (
-            reader.forks().await?,
+            forks,
             block_in_place(|| kept_aside(&disk(), dir))?,
+            may_retain,
         );
         if news == *checked {
             return Ok(false);
@@ -293,8 +306,33 @@ impl ForkCheck {
                 compared?;
             }
         }
+        if may_retain {
+            // The comparison may have settled some.
+            for fork in reader
+                .forks()
+                .await?
+                .forks
+                .iter()
+                .filter(|fork| needs_state(fork))
+            {
+                tokio::fs::create_dir_all(&scratch).await?;
+                let retained = Box::pin(reader.retain(fork, &scratch)).await;
+                tokio::fs::remove_dir_all(&scratch).await?;
+                retained?;
+            }
+        }
         *checked = news;
         Ok(true)
+    }
+
+    /// Only one mount should replay the names of a branch.
+    async fn is_writer(&self) -> bool {
+        let report = Client::new(self.state_dir.control_socket())
+            .call(requests::Report)
+            .await;
+        report.is_ok_and(|report| {
+            report.follower.is_none() && report.fenced_by.is_none() && !report.read_only
+        })
     }
 
     async fn compare(
@@ -312,6 +350,7 @@ impl ForkCheck {
             }
         }
         if let Some(&newest) = fork.stranded.last()
+            && fork.tail.is_empty()
             && !comparison.lacks_pushed(fork).await?
         {
             reader.settle(newest).await?;
