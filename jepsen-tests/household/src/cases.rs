@@ -1,17 +1,33 @@
 //! Scripted lives. Most of them once cost files.
 //!
-//! To add one, write its function in a module below, and put its name into [`with_cases`](crate::with_cases).
+//! To add one, write its function in a module below, and put its name into [`with_cases`](crate::with_cases). The
+//! module `steps` has what cases do and demand beyond the owner's daily work.
 
 mod left_behind;
+mod locations;
+mod lost_changes;
+mod no_internet;
+mod offsite;
+mod recoveries;
 mod restored;
 mod room;
+mod settings;
+mod steps;
+mod traffic;
+mod uneven_disks;
+mod votes;
 
 use crate::household::{DAY, MINUTE};
 use crate::owner::{NAS, Owner, PHOTOS};
 use crate::violation::{Verdict, Violation, ensure};
+use std::time::Duration;
 
 const KIB: usize = 1 << 10;
 const MIB: usize = 1 << 20;
+/// The mount point of the first volume.
+const MOUNT: &str = "/mnt/photos";
+/// Longer than a metadata node needs to note what is committed, and than its peers and the mounts need to learn of it.
+const NOTED_AFTER: Duration = Duration::from_secs(15);
 
 /// A scripted life.
 #[derive(Debug, Clone, Copy)]
@@ -35,13 +51,55 @@ macro_rules! with_cases {
             left_behind::a_takeover_of_three_homes_only_sets_a_confirmed_tail_aside,
             left_behind::a_writer_that_finds_only_an_older_copy_keeps_its_cache,
             left_behind::a_recovery_does_not_pass_over_an_unread_home,
+            locations::a_volume_uses_a_home_that_has_joined_only_when_its_owner_asks,
+            locations::a_rebuild_without_room_at_home_goes_elsewhere_until_the_disk_is_replaced,
+            lost_changes::protections_of_the_loser_hold_again_and_its_other_changes_are_listed,
+            lost_changes::disks_that_return_without_their_system_bring_the_protections_of_the_loser,
+            no_internet::a_home_reads_its_disks_also_after_a_reboot_and_later_pushes_its_changes,
+            no_internet::a_home_that_has_started_offline_follows_a_takeover,
+            no_internet::too_few_disks_at_home_give_a_refusal_instead_of_a_timeout,
+            offsite::a_large_copy_finishes_on_two_disks_at_home_and_is_sent_once,
+            offsite::by_default_the_copy_waits_and_the_status_names_the_setting,
+            offsite::a_remote_fsync_waits_for_what_is_only_at_home,
+            offsite::the_second_home_reads_what_has_arrived_after_a_reboot_without_the_internet,
+            offsite::waiting_data_gets_its_redundancy_back_on_a_new_disk_at_home,
+            recoveries::a_mirror_brings_two_burnt_homes_back_and_is_continued,
+            recoveries::a_former_writer_stores_again_what_the_mirror_has_lost,
+            recoveries::a_writer_pushes_again_what_a_backup_lacks,
+            recoveries::a_backup_and_the_data_disks_bring_a_reinstalled_home_back,
             restored::the_second_home_takes_over_from_a_restored_main_home,
             restored::the_disks_give_the_newest_state_if_the_second_home_was_off,
             restored::one_of_three_voters_needs_no_command_and_elects_no_older_log,
             restored::a_machine_from_before_the_second_home_is_told_of_it,
             restored::old_copies_of_data_disks_are_repaired_without_a_scrub,
+            restored::an_only_home_stops_and_one_command_brings_snapshots_and_states_back,
+            restored::a_key_that_is_newer_than_the_image_is_asked_for,
+            restored::a_late_disk_stops_the_home_and_the_owner_may_keep_the_older_state,
+            restored::neither_a_restart_nor_a_dead_disk_nor_an_invented_position_stops_a_home,
+            restored::a_home_that_went_on_without_its_witnesses_stops_and_loses_no_push,
+            restored::a_power_cut_right_after_the_third_home_has_joined_stops_no_majority,
+            restored::an_old_copy_of_a_disk_does_not_count_for_photos_that_were_deleted_since,
             room::a_full_second_home_keeps_its_old_files,
             room::a_joining_home_takes_no_file_out_of_the_house,
+            room::a_full_volume_with_a_small_second_home_empties_itself,
+            room::a_full_volume_with_a_small_main_home_empties_itself,
+            settings::a_renamed_volume_is_followed_and_never_created_again,
+            settings::new_kits_make_a_reader_write_and_keep_the_options,
+            settings::a_repeated_command_undoes_no_later_change,
+            settings::only_a_new_disk_takes_the_place_of_a_retired_one,
+            traffic::photos_one_by_one_cross_the_link_twice,
+            traffic::compaction_sends_less_than_it_frees_and_df_counts_the_rest,
+            uneven_disks::two_uneven_homes_hold_what_df_says_and_then_ask_for_a_disk,
+            uneven_disks::three_disks_take_five_shards_and_survive_a_home,
+            uneven_disks::a_second_disk_gets_a_copy_of_everything,
+            uneven_disks::deleting_scattered_files_brings_the_rest_back_to_its_policy,
+            uneven_disks::plans_say_when_a_change_of_the_disks_costs_safety_or_room,
+            votes::one_of_three_homes_forces_no_takeover_and_all_follow_its_recovery,
+            votes::a_replaced_machine_is_reported_and_gets_no_vote,
+            votes::a_home_that_was_removed_after_its_takeover_wins_nothing,
+            votes::a_copy_without_a_finding_has_the_latest_change,
+            votes::only_a_standby_at_another_home_spares_the_takeover,
+            votes::a_gateway_is_added_while_the_main_home_is_off,
         }
     };
 }
@@ -74,6 +132,21 @@ fn homes(owner: &mut Owner, count: usize, options: &str) -> Verdict {
     let writer = owner.writer(PHOTOS)?;
     owner.write(writer, PHOTOS, 2, 64 * KIB);
     owner.settle()
+}
+
+/// Sets up two homes whose disks have these limits, and of which only the first has the kit. The volume has no
+/// scheduled snapshots, which would keep deleted photos.
+fn homes_with_one_kit(owner: &mut Owner, [first, second]: [&'static str; 2]) -> Verdict {
+    owner.begin(first, "")?;
+    owner.add_home_with(second, "")?;
+    owner.expect(
+        NAS,
+        "volume set photos --policy 2+2 --survive location=1 --apply",
+        &[],
+    )?;
+    owner.expect(NAS, "snapshot schedule photos --keep none", &[])?;
+    owner.household.wait(NOTED_AFTER);
+    Ok(())
 }
 
 /// Writes two photos wherever the volume is writable, pushes them, and returns their names.

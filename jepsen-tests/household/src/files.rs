@@ -22,6 +22,7 @@ enum Opcode {
     Open = 14,
     Read = 15,
     Write = 16,
+    Statfs = 17,
     Release = 18,
     Fsync = 20,
     Flush = 25,
@@ -154,6 +155,12 @@ impl Files<'_> {
 
     pub(crate) fn remove(&mut self, name: &str) -> Result<(), Errno> {
         self.ask(Opcode::Unlink, ROOT, &ended(name)).map(drop)
+    }
+
+    /// The available bytes that `df` shows.
+    pub(crate) fn free_bytes(&mut self) -> Result<u64, Errno> {
+        let reply = self.ask(Opcode::Statfs, ROOT, &[])?;
+        Ok(number_at(&reply, 16) * u64::from(u32::from_ne_bytes(field(&reply, 48))))
     }
 
     /// The names in the root directory, without those that begin with a dot.

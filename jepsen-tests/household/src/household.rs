@@ -80,6 +80,8 @@ pub(crate) struct Household {
     pub(crate) kernel: Kernel,
     options: Options,
     pub(crate) machines: BTreeMap<Name, Machine>,
+    /// The environment of every command.
+    pub(crate) variables: Vec<(&'static str, &'static str)>,
     skipped: Duration,
     diary: Vec<String>,
 }
@@ -114,6 +116,7 @@ impl Household {
             kernel,
             options: options.clone(),
             machines: BTreeMap::new(),
+            variables: VARIABLES.to_vec(),
             skipped: Duration::ZERO,
             diary: Vec::new(),
         })
@@ -243,6 +246,32 @@ impl Household {
             .join(path.trim_start_matches('/'))
     }
 
+    /// Where the simulator finds a data disk of a machine, by its position.
+    pub(crate) fn disk(&self, name: Name, position: usize) -> PathBuf {
+        self.machines[name].hardware.disks[position].0.clone()
+    }
+
+    /// How many bytes a machine has sent to other homes so far.
+    pub(crate) fn sent_bytes(&self, name: Name) -> usize {
+        self.kernel.sent_bytes(self.id(name))
+    }
+
+    /// What the services of a machine have logged so far.
+    pub(crate) fn log(&self, name: Name) -> String {
+        read(&self.log_path(name, "log"))
+    }
+
+    /// The command lines of the processes on a machine that is on, if they have this word.
+    pub(crate) fn command_lines(&self, name: Name, word: &str) -> String {
+        self.kernel.inside(self.id(name), || {
+            let processes = fs::read_dir("/proc").expect("listing the processes");
+            let lines = processes
+                .flatten()
+                .map(|process| read(&process.path().join("cmdline")));
+            lines.filter(|line| line.contains(word)).collect()
+        })
+    }
+
     fn log_path(&self, name: Name, ending: &str) -> PathBuf {
         self.kernel.output_dir().join(format!("{name}.{ending}"))
     }
@@ -280,7 +309,7 @@ impl Household {
         let process = self.kernel.spawn(
             self.id(name),
             &words(line),
-            &VARIABLES,
+            &self.variables,
             [&outputs[0], &outputs[1]],
         );
         self.machine(name).running.push(process);
@@ -313,8 +342,8 @@ impl Household {
         Ok(())
     }
 
-    /// Gives a machine this command for its set-up, starts it, and waits for its summary.
-    pub(crate) fn set_up(&mut self, name: Name, line: &str) -> Verdict {
+    /// Gives a machine this command for its set-up, starts it, and returns its summary.
+    pub(crate) fn set_up(&mut self, name: Name, line: &str) -> Verdict<String> {
         self.shut_down(name)?;
         self.note(format_args!("{name}# qsfs {line}"));
         self.machine(name).services.clear();
@@ -327,7 +356,7 @@ impl Household {
         for _ in 0..PATIENCE.as_secs() {
             self.wait(SECOND);
             if printed(0).contains("is set up") {
-                return Ok(());
+                return Ok(printed(0));
             } else if !self.kernel.is_running(process) {
                 break;
             }
@@ -346,7 +375,7 @@ impl Household {
         let process = self.kernel.spawn(
             self.id(name),
             &words(line),
-            &VARIABLES,
+            &self.variables,
             [&outputs[0], &outputs[1]],
         );
         self.kernel.run_until(PATIENCE, |kernel| {
@@ -470,7 +499,7 @@ impl Household {
     /// Fails if any service has panicked so far.
     pub(crate) fn check_logs(&self) -> Verdict {
         for &name in self.machines.keys() {
-            let log = read(&self.log_path(name, "log"));
+            let log = self.log(name);
             if let Some(at) = log.find("panicked at") {
                 let message = log[at..].lines().take(2).collect::<Vec<_>>().join(" ");
                 return Err(Violation::Panic {

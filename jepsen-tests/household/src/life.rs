@@ -241,7 +241,8 @@ impl RandomLife<'_> {
         }
     }
 
-    /// Makes one of the changes that an owner makes only while all is well.
+    /// Makes one of the changes that an owner makes only while all is well, or causes a loss that only a mirror or a
+    /// backup can make good.
     fn change_household(&mut self) -> Verdict {
         match self.owner.random.random_range(0..8) {
             0 if self.owner.servers.len() < 3 => self.add_home()?,
@@ -254,6 +255,16 @@ impl RandomLife<'_> {
                     .into_iter()
                     .for_each(|name| self.owner.take_image(name));
                 return Ok(());
+            }
+            6 if self.owner.volumes.len() == 1 && !self.owner.machines().contains(&LAPTOP) => {
+                self.owner.recover_from_mirror()?;
+                // A mirror has no settings.
+                self.has_retention = false;
+            }
+            7 if self.owner.servers.len() == 1 => {
+                self.owner.back_up_metadata()?;
+                self.work();
+                self.owner.restore_backup()?;
             }
             _ => return Ok(()),
         }

@@ -11,12 +11,14 @@ mod rescue;
 
 pub(crate) use accidents::Disks;
 pub(crate) use judge::Without;
+pub(crate) use procedures::SPARE_MOUNT_POINT;
 
 use crate::album::{Album, Safety};
 use crate::household::{Household, MINUTE, Name, SECOND};
 use crate::kernel::Line;
 use crate::status::{Status, commands_in};
 use crate::violation::{Verdict, Violation};
+use nix::errno::Errno;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
 use rand::{Rng as _, SeedableRng as _};
@@ -52,7 +54,8 @@ pub struct Owner {
     pub(crate) writes_on_laptop: bool,
     /// How many disks the next server gets.
     pub(crate) disks_per_server: usize,
-    /// What each disk of a server may hold, in the form `=SIZE`.
+    /// What each disk of a server may hold, in the form `=SIZE`. Several limits, with spaces between them, apply
+    /// to the disks in turn.
     disk_limits: BTreeMap<Name, &'static str>,
     /// The server at which the owner has last taken over.
     pub(crate) main: Name,
@@ -74,6 +77,8 @@ pub struct Owner {
     incomplete_exports: u32,
     /// How many photos the owner has had to copy back into a volume.
     pub(crate) rescues: usize,
+    /// The error of the last photo that could not be written.
+    pub(crate) write_error: Option<Errno>,
 }
 
 pub(crate) fn mount_point(volume: Name) -> String {
@@ -105,6 +110,7 @@ impl Owner {
             rescued: judge::Found::new(),
             incomplete_exports: 0,
             rescues: 0,
+            write_error: None,
         }
     }
 
@@ -126,7 +132,7 @@ impl Owner {
             .collect()
     }
 
-    fn add_machine(&mut self, name: Name, location: Name) {
+    pub(crate) fn add_machine(&mut self, name: Name, location: Name) {
         let line = Line {
             home: u8::try_from(self.household.machines.len()).expect("there are few machines"),
             is_up: true,
@@ -136,30 +142,37 @@ impl Owner {
         self.household.add_machine(name, location, line);
     }
 
-    /// The options of `qsfs init` and `qsfs join` for a server.
-    pub(crate) fn server_options(&self, name: Name) -> String {
+    /// The options that give the location, the disks and the address of a server.
+    fn hardware_options(&self, name: Name) -> String {
         let machine = &self.household.machines[name];
         let limit = self.disk_limits.get(name).unwrap_or(&"");
         let disks = machine
             .hardware
             .disks
             .iter()
-            .map(|(_, at)| format!("--disk {at}{limit}"));
+            .zip(limit.split(' ').cycle())
+            .map(|((_, at), limit)| format!("--disk {at}{limit}"));
         let disks = disks.collect::<Vec<_>>().join(" ");
         let address = self.household.address(name);
+        format!("--location {} {disks} --listen {address}", machine.location)
+    }
+
+    /// The options of `qsfs init` and `qsfs join` for a server.
+    pub(crate) fn server_options(&self, name: Name) -> String {
         let mode = if self.writes_on_laptop && name == NAS {
             "--mount-as reader"
         } else {
             ""
         };
         format!(
-            "--location {} {disks} --listen {address} --kit {} {mode}",
-            machine.location, self.kits[PHOTOS]
+            "{} --kit {} {mode}",
+            self.hardware_options(name),
+            self.kits[PHOTOS]
         )
     }
 
     /// Buys the next server, with disks that may each hold `limit`, such as `=48MiB`.
-    fn buy_server(&mut self, limit: &'static str) -> Name {
+    pub(crate) fn buy_server(&mut self, limit: &'static str) -> Name {
         let (name, location) = SERVERS[self.servers.len()];
         self.add_machine(name, location);
         for _ in 0..self.disks_per_server {
@@ -171,7 +184,7 @@ impl Owner {
     }
 
     /// Puts a blank disk into a machine that is off, and returns its mount point.
-    fn mount_new_disk(&mut self, name: Name) -> String {
+    pub(crate) fn mount_new_disk(&mut self, name: Name) -> String {
         let disk = self.household.new_disk();
         let disks = &mut self.household.machine(name).hardware.disks;
         let at = format!("/disks/{}", disks.len() + 1);
@@ -186,7 +199,7 @@ impl Owner {
             "init --volume {PHOTOS} {} {options}",
             self.server_options(NAS)
         );
-        self.household.set_up(NAS, &line)
+        self.household.set_up(NAS, &line).map(drop)
     }
 
     /// Sets up the laptop. It writes if the first server only reads.
@@ -199,10 +212,12 @@ impl Owner {
         self.add_machine(LAPTOP, "away");
         // Kits list the metadata nodes, so it takes a new one.
         self.write_kit(PHOTOS)?;
-        self.household.set_up(
-            LAPTOP,
-            &format!("join --kit {} --mount-as {mode}", self.kits[PHOTOS]),
-        )
+        self.household
+            .set_up(
+                LAPTOP,
+                &format!("join --kit {} --mount-as {mode}", self.kits[PHOTOS]),
+            )
+            .map(drop)
     }
 
     /// Replaces the kit of a volume by one that has the addresses of all homes.
@@ -231,15 +246,25 @@ impl Owner {
     }
 
     /// Joins a server whose system disk is blank.
-    fn join(&mut self, name: Name) -> Verdict {
+    pub(crate) fn join(&mut self, name: Name) -> Verdict {
+        let joined = self.join_with(name, &self.server_options(name));
+        self.mount_further_volumes(name);
+        joined
+    }
+
+    /// Sets up the next home like [`Self::add_home`], but with these options in the place of the kit.
+    pub(crate) fn add_home_with(&mut self, limit: &'static str, options: &str) -> Verdict {
+        let name = self.buy_server(limit);
+        self.join_with(name, &format!("{} {options}", self.hardware_options(name)))
+    }
+
+    fn join_with(&mut self, name: Name, options: &str) -> Verdict {
         let token = self.household.must(
             self.main,
             "--local-admin token create --role metad --ttl 1d",
         )?;
-        let line = format!("join {} {}", token.trim(), self.server_options(name));
-        let joined = self.household.set_up(name, &line);
-        self.mount_further_volumes(name);
-        joined
+        let line = format!("join {} {options}", token.trim());
+        self.household.set_up(name, &line).map(drop)
     }
 
     /// Waits until the status on a machine has a finding, and returns its text.
@@ -361,7 +386,7 @@ impl Owner {
             mount_point(self.album.photo(name).volume),
         );
         let files = self.household.files(machine, &at);
-        let stored = files.map_or(Err(nix::errno::Errno::ENOTCONN), |mut files| {
+        let stored = files.map_or(Err(Errno::ENOTCONN), |mut files| {
             files.create(name, &content)
         });
         match stored {
@@ -369,9 +394,11 @@ impl Owner {
                 let photo = self.album.photo(name);
                 (photo.writer, photo.safety, photo.pushed) = (Some(machine), Safety::Synced, None);
             }
-            Err(errno) => self
-                .household
-                .note(format_args!("{machine} cannot write {name}: {errno}")),
+            Err(errno) => {
+                self.write_error = Some(errno);
+                self.household
+                    .note(format_args!("{machine} cannot write {name}: {errno}"));
+            }
         }
         stored.is_ok()
     }
@@ -471,17 +498,11 @@ impl Owner {
             writer,
             &format!("key rotate {} --new-kit {new} --apply", mount_point(PHOTOS)),
         )?;
-        self.kits.insert(PHOTOS, new.clone());
+        self.kits.insert(PHOTOS, new);
         for name in self.machines().into_iter().filter(|name| *name != writer) {
-            let line = &self.household.machines[name].services[0];
-            let old = line
-                .split(' ')
-                .find(|word| word.ends_with(".kit"))
-                .expect("the set-up names a kit");
-            let line = line.replace(old, &new);
+            let line = self.give_newest_kit(name);
             if name == LAPTOP {
                 self.shut_down(LAPTOP)?;
-                self.household.machine(LAPTOP).services = vec![line];
                 self.switch_on(LAPTOP);
             } else {
                 self.household.set_up(name, &line)?;
@@ -489,6 +510,17 @@ impl Owner {
             }
         }
         Ok(())
+    }
+
+    /// Puts the newest kit into the command that sets a machine up, and returns that command.
+    fn give_newest_kit(&mut self, name: Name) -> String {
+        let line = &mut self.household.machine(name).services[0];
+        let old = line
+            .split(' ')
+            .find(|word| word.ends_with(".kit"))
+            .expect("the set-up names a kit");
+        *line = line.replace(old, &self.kits[PHOTOS]);
+        line.clone()
     }
 
     /// Removes all photos, as ransomware would, and rolls the volume back. It must have a retention.

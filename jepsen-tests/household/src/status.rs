@@ -3,6 +3,7 @@
 //! They are not taken from the product's own types, because the program may be a former release.
 
 use serde::Deserialize;
+use serde::de::IgnoredAny;
 use std::collections::BTreeSet;
 
 #[derive(Debug, Deserialize)]
@@ -19,6 +20,7 @@ pub(crate) struct Status {
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Severity {
     Ok,
+    Critical,
     #[serde(other)]
     Worse,
 }
@@ -42,6 +44,29 @@ pub(crate) struct VolumeStatus {
     pub(crate) safe_state: Option<SafeState>,
     pub(crate) tail: Option<TailStatus>,
     pub(crate) set_aside: Option<SetAside>,
+    pub(crate) slowdown: String,
+    pub(crate) offsite: Option<Offsite>,
+    pub(crate) capacity: Option<Capacity>,
+    #[serde(default)]
+    pub(crate) depends_on: Vec<String>,
+    pub(crate) followers: Vec<Follower>,
+    pub(crate) shared_mounts: Vec<IgnoredAny>,
+}
+
+#[derive(Debug, Deserialize)]
+pub(crate) struct Offsite {
+    pub(crate) waiting_bytes: usize,
+    pub(crate) age_ms: u64,
+}
+
+#[derive(Debug, Deserialize)]
+pub(crate) struct Capacity {
+    pub(crate) total_bytes: u64,
+}
+
+#[derive(Debug, Deserialize)]
+pub(crate) struct Follower {
+    pub(crate) standby: bool,
 }
 
 #[derive(Debug, Deserialize)]
@@ -55,11 +80,19 @@ pub(crate) struct TailStatus {
     pub(crate) window_ms: u64,
     pub(crate) backends: Vec<u64>,
     pub(crate) problem: String,
+    pub(crate) fsync: String,
 }
 
 #[derive(Debug, Deserialize)]
 pub(crate) struct SafeState {
     pub(crate) time_ms: Option<u64>,
+    #[serde(default)]
+    pub(crate) after_loss: Vec<StateAfterLoss>,
+}
+
+#[derive(Debug, Deserialize)]
+pub(crate) struct StateAfterLoss {
+    pub(crate) position: Option<u64>,
 }
 
 #[derive(Debug, Deserialize)]
@@ -72,6 +105,8 @@ pub(crate) struct BackendStatus {
     pub(crate) id: u64,
     pub(crate) node: String,
     pub(crate) state: BackendState,
+    pub(crate) shards: u64,
+    pub(crate) tails: Vec<String>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
@@ -87,11 +122,15 @@ pub(crate) enum BackendState {
 pub(crate) struct QuorumStatus {
     pub(crate) leader: String,
     pub(crate) applied: u64,
+    pub(crate) voters: u32,
+    pub(crate) healthy: u32,
 }
 
 #[derive(Debug, Deserialize)]
 pub(crate) struct ResilverStatus {
     pub(crate) pending_shards: u64,
+    pub(crate) running: u64,
+    pub(crate) waiting_for: Option<String>,
 }
 
 impl Status {
@@ -125,6 +164,15 @@ impl Status {
             && homes.len() > 1
             && tail.window_ms == 0
             && tail.problem.is_empty()
+    }
+
+    /// How many shards the disks of a machine hold.
+    pub(crate) fn shards_on(&self, machine: &str) -> u64 {
+        let own = self
+            .backends
+            .iter()
+            .filter(|backend| backend.node == machine);
+        own.map(|backend| backend.shards).sum()
     }
 
     pub(crate) fn has(&self, name: &str) -> bool {

@@ -60,6 +60,7 @@ pub(super) struct Network {
     due: BTreeSet<(Duration, u64)>,
     /// When each machine will have sent all that waits for its line.
     line_free: BTreeMap<MachineId, Duration>,
+    sent_bytes: BTreeMap<MachineId, usize>,
 }
 
 impl Network {
@@ -109,6 +110,11 @@ impl Flow {
 }
 
 impl Kernel {
+    /// How many bytes a machine has sent to other homes so far, without the headers of TCP.
+    pub fn sent_bytes(&self, machine: MachineId) -> usize {
+        self.network.sent_bytes.get(&machine).copied().unwrap_or(0)
+    }
+
     /// Whether packets travel between two machines.
     pub(super) fn reaches(&self, machines: [MachineId; 2]) -> bool {
         let [one, other] = machines.map(|id| &self.machines[id.0]);
@@ -202,11 +208,17 @@ impl Kernel {
             .line_free
             .entry(connection.machines[side])
             .or_default();
+        let sent_bytes = self
+            .network
+            .sent_bytes
+            .entry(connection.machines[side])
+            .or_default();
         while !flow.is_closed {
             flow.take(from, |bytes| {
                 if line.home == other.home {
                     return now;
                 }
+                *sent_bytes += bytes;
                 *free = now.max(*free)
                     + Duration::from_nanos(bytes as u64 * 8_000 / u64::from(line.up_mbit));
                 let sent = if bytes < PACKET_BYTES { now } else { *free };

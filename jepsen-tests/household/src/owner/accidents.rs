@@ -46,6 +46,15 @@ impl Owner {
         }
     }
 
+    /// Cuts the power of a machine, and starts it so that only the owner's commands run. Its services return with its
+    /// next start.
+    pub(crate) fn start_without_services(&mut self, name: Name) {
+        self.household.power_off(name);
+        let services = std::mem::take(&mut self.household.machine(name).services);
+        self.household.power_on(name);
+        self.household.machine(name).services = services;
+    }
+
     pub(crate) fn cut_power(&mut self, name: Name) {
         self.household.note(format_args!("{name} loses power"));
         self.household.power_off(name);

@@ -15,7 +15,7 @@ const JUDGE: Name = "judge";
 const EXTRACTED: &str = "/var/extracted";
 
 /// The names of the photos that were read whole and right.
-pub(super) type Found = BTreeSet<String>;
+pub(crate) type Found = BTreeSet<String>;
 
 /// What an extraction has to do without.
 #[derive(Debug, Clone, Copy)]
@@ -45,7 +45,7 @@ impl Owner {
     }
 
     /// The photos in an ordinary directory.
-    pub(super) fn photos_in(&self, dir: &Path, place: &str) -> Verdict<Found> {
+    pub(crate) fn photos_in(&self, dir: &Path, place: &str) -> Verdict<Found> {
         let mut found = Found::new();
         for entry in std::fs::read_dir(dir).into_iter().flatten().flatten() {
             if let Ok(content) = std::fs::read(entry.path()) {

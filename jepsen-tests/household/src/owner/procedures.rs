@@ -1,17 +1,19 @@
 //! The procedures of the manual for machines, disks and writers that are lost.
 
-use super::{LAPTOP, Owner, PHOTOS};
+use super::{Disks, LAPTOP, NAS, Owner, PHOTOS};
 use crate::household::{MINUTE, Name};
 use crate::kernel::ProcessId;
 use crate::status::{BackendState, BackendStatus, Status};
 use crate::violation::{Verdict, Violation};
 
-pub(super) const SPARE_MOUNT_POINT: &str = "/mnt/spare";
+pub(crate) const SPARE_MOUNT_POINT: &str = "/mnt/spare";
+const METAD_DATA: &str = "/var/lib/qsfs/metad";
 
 impl Owner {
     /// Follows "Reinstall a machine", also if it was the only one, or "A machine is lost with its disks".
     pub(super) fn reinstall(&mut self, name: Name) -> Verdict {
         if name == LAPTOP {
+            self.give_newest_kit(LAPTOP);
             // Its set-up fails while a home writes in its place, and is then repeated when nobody does.
             self.switch_on(LAPTOP);
             return Ok(());
@@ -75,6 +77,54 @@ impl Owner {
         let options = self.server_options(name).replace("--listen", "--advertise");
         self.household.set_up(name, &format!("join {options}"))?;
         self.mount_further_volumes(name);
+        Ok(())
+    }
+
+    /// Brings the mirror of the first volume up to date, and loses all servers with their disks. Then follows "Make a
+    /// new cluster from the mirror". All photos must be pushed, and there must be no laptop and no further volume.
+    pub(crate) fn recover_from_mirror(&mut self) -> Verdict {
+        self.household.must(self.main, "mirror photos usb")?;
+        for name in self.servers.clone() {
+            self.destroy(name, Disks::All);
+        }
+        // The new cluster counts its backends anew.
+        self.dead_backends.clear();
+        self.blank.clear();
+        self.main = NAS;
+        let options = self.server_options(NAS);
+        self.household
+            .set_up(NAS, &format!("recover mirror usb {options}"))?;
+        for name in self.servers.clone().into_iter().skip(1) {
+            self.join(name)?;
+        }
+        Ok(())
+    }
+
+    pub(crate) fn back_up_metadata(&mut self) -> Verdict {
+        let line = format!("metad backup --data {METAD_DATA} --to metad.backup");
+        self.household.must(self.main, &line).map(drop)
+    }
+
+    /// Lets the only server lose its metadata node, unless it has lost its whole system disk. Then follows "No node is
+    /// left: restore a backup".
+    pub(crate) fn restore_backup(&mut self) -> Verdict {
+        self.household.note("the metadata node is lost");
+        self.is_in_doubt = true;
+        self.start_without_services(NAS);
+        let _ = std::fs::remove_dir_all(self.household.path(NAS, METAD_DATA));
+        let (location, address) = (
+            self.household.machines[NAS].location,
+            self.household.address(NAS),
+        );
+        let line = format!(
+            "metad restore metad.backup --location {location} --advertise {address}:7400 --apply"
+        );
+        self.household.must(NAS, &line)?;
+        if self.blank.contains(NAS) {
+            return self.finish_recovery(NAS);
+        }
+        self.household.power_off(NAS);
+        self.switch_on(NAS);
         Ok(())
     }
 
@@ -163,7 +213,7 @@ impl Owner {
     }
 
     /// Starts a further mount of a volume, and waits for it. The judge decides whether it matters if that fails.
-    pub(super) fn mount_for_a_while(
+    pub(crate) fn mount_for_a_while(
         &mut self,
         machine: Name,
         options: &str,

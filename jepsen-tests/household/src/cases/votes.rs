@@ -1,0 +1,145 @@
+//! Which metadata nodes may lead. Two clusters never stay, and a machine that has left gains nothing by its return.
+
+use super::{KIB, NOTED_AFTER, homes};
+
+use crate::owner::{MINI, NAS, Owner, PHOTOS, TOWER};
+use crate::status::Severity;
+use crate::violation::{Verdict, ensure};
+
+/// The exit code of a command that would be unsafe.
+const UNSAFE: i32 = 13;
+
+/// A takeover at a home that was cut off left two clusters. The agents followed one, and most nodes the other.
+pub(super) fn one_of_three_homes_forces_no_takeover_and_all_follow_its_recovery(
+    owner: &mut Owner,
+) -> Verdict {
+    homes(owner, 3, "")?;
+    owner.set_line(MINI, false);
+    let running = owner.expect_refusal(
+        MINI,
+        "takeover --apply",
+        &["second cluster", "metad recover"],
+    )?;
+    owner.start_without_services(MINI);
+    let stopped = owner.expect_refusal(MINI, "takeover --apply", &["metad recover"])?;
+    ensure([running, stopped] == [UNSAFE; 2], "both exit with 13")?;
+
+    owner.expect(
+        MINI,
+        "metad recover --data /var/lib/qsfs/metad --apply",
+        &[],
+    )?;
+    owner.reboot(MINI);
+    owner.set_line(MINI, true);
+    for name in [NAS, MINI, TOWER] {
+        owner.wait_for_status(name, "one leader", |status| status.quorum.leader == MINI)?;
+    }
+    owner.wait_until("the new writer", |owner| {
+        owner.write(MINI, PHOTOS, 1, KIB).len() == 1
+    })?;
+    owner.wait_for_photos(NAS, &owner.photos(PHOTOS))
+}
+
+/// The former main machine made itself the second of two voters, so the cluster stopped when it was switched off.
+pub(super) fn a_replaced_machine_is_reported_and_gets_no_vote(owner: &mut Owner) -> Verdict {
+    homes(owner, 2, "--retain 1d")?;
+    owner.shut_down(NAS)?;
+    ensure(owner.take_over(MINI, ""), "the second home takes over")?;
+    let new = owner.buy_server("");
+    owner.household.machine(new).location = "home";
+    owner.join(new)?;
+    ensure(owner.take_over(new, ""), "the new machine takes over")?;
+
+    // The old machine knows only the second home. While that is off, it leads a cluster of its own.
+    owner.shut_down(MINI)?;
+    owner.switch_on(NAS);
+    owner.wait_for_status(new, "a critical finding", |status| {
+        status.has("TWO_CLUSTERS") && status.verdict == Severity::Critical
+    })?;
+    owner.switch_on(MINI);
+    owner.wait_for_log(NAS, "another node has taken its place")?;
+    owner.wait_for_log(NAS, "is not started again")?;
+    owner.cut_power(NAS);
+    let quorum = owner
+        .wait_for_status(new, "one cluster", |status| !status.has("TWO_CLUSTERS"))?
+        .quorum;
+    ensure(
+        quorum.leader == new && quorum.voters == 1,
+        "only the new machine votes",
+    )
+}
+
+pub(super) fn a_home_that_was_removed_after_its_takeover_wins_nothing(
+    owner: &mut Owner,
+) -> Verdict {
+    homes(owner, 2, "--retain 1d")?;
+    owner.shut_down(NAS)?;
+    ensure(owner.take_over(MINI, ""), "the second home takes over")?;
+    owner.cut_power(MINI);
+    owner.switch_on(NAS);
+    owner
+        .household
+        .must(NAS, "--local-admin metad remove mini --apply")?;
+    owner.switch_on(MINI);
+    owner.wait_for_log(MINI, "still works and has removed it")?;
+    ensure(
+        owner.status(NAS)?.quorum.leader == NAS,
+        "the main home still leads",
+    )
+}
+
+/// A returning node counted as healthy before it had caught up, and a takeover then continued from its old copy.
+pub(super) fn a_copy_without_a_finding_has_the_latest_change(owner: &mut Owner) -> Verdict {
+    let wait_for_finding = |owner: &mut Owner, is_wanted: bool| {
+        owner.wait_for_status(NAS, "the findings of the copy", |status| {
+            is_wanted == (status.has("METAD_DOWN") || status.has("METAD_BEHIND"))
+        })
+    };
+    homes(owner, 2, "")?;
+    owner.cut_power(MINI);
+    owner.expect(NAS, "token create --role client", &[])?;
+    wait_for_finding(owner, true)?;
+    owner.switch_on(MINI);
+    wait_for_finding(owner, false)?;
+    owner.cut_power(NAS);
+    owner.expect(MINI, "takeover --apply", &[])?;
+    owner.expect(MINI, "token list", &["client"]).map(drop)
+}
+
+/// A standby on the machine of the writer counted, so the status promised that writing goes on without that machine.
+pub(super) fn only_a_standby_at_another_home_spares_the_takeover(owner: &mut Owner) -> Verdict {
+    homes(owner, 3, "")?;
+
+    for (name, standbys, needs_takeover) in [(NAS, 1, true), (MINI, 2, false)] {
+        owner.mount_for_a_while(name, "photos --standby --state-dir /var/standby", PHOTOS);
+        // The standby reports that it is ready.
+        owner.household.wait(2 * NOTED_AFTER);
+        owner.wait_for_status(NAS, "the status to judge the standby", |status| {
+            let volume = &status.volumes[0];
+            volume.followers.iter().filter(|one| one.standby).count() == standbys
+                && !status.has("STANDBY_NOT_READY")
+                && volume.survives.contains("after `qsfs takeover --apply`") == needs_takeover
+        })?;
+    }
+    Ok(())
+}
+
+/// The gateway knew only the address in the kit, which is that of the main home.
+pub(super) fn a_gateway_is_added_while_the_main_home_is_off(owner: &mut Owner) -> Verdict {
+    homes(owner, 3, "")?;
+    // The tail of the first changes is only at the main home, and ends some seconds after their push.
+    owner.wait_for_status(NAS, "the end of the first tail", |status| {
+        status
+            .backends
+            .iter()
+            .all(|backend| backend.tails.is_empty())
+    })?;
+    owner.cut_power(NAS);
+    owner.household.must(MINI, "takeover --apply")?;
+    owner.household.set_up(MINI, "join --s3 127.0.0.1:9000")?;
+    owner
+        .wait_for_status(MINI, "the mount and the gateway", |status| {
+            status.volumes[0].shared_mounts.len() == 2
+        })
+        .map(drop)
+}
