@@ -7,14 +7,12 @@ use super::image::{Image, advised_command, is_stopped};
 use super::machine::{INIT, Machine, Site, follow_advice, join};
 use nix::sys::signal::Signal;
 use qsfs_admin::cluster_file::local_admin;
-use qsfs_disk::media::DiskMedia;
 use qsfs_jepsen_tests::binary::tool;
 use qsfs_jepsen_tests::lab::LabHost::{self, Ams, Par};
 use qsfs_jepsen_tests::lab::{AddressPlan, LabNetwork};
 use qsfs_jepsen_tests::requirements::{has_programs, is_root_to, skip};
 use qsfs_jepsen_tests::wait::holds;
 use qsfs_jepsen_tests::{CommandOutput, process, wait_for, wait_for_success};
-use qsfs_metad::log::durable_end;
 use qsfs_proto::api::Head;
 use qsfs_proto::client::MetadClient;
 use qsfs_proto::status::Status;
@@ -36,8 +34,6 @@ pub(super) enum HomeLayout {
     Two,
     /// The second home only stores shards.
     TwoWithOneKit,
-    /// Like `Two`, with a rented server that only votes.
-    TwoWithVoter,
     /// Like `Two`, with a third home that only stores shards.
     Three,
     /// Like `Three`, with such sizes that a disk takes several shards of a stripe.
@@ -53,12 +49,6 @@ pub(super) struct Household {
 
 /// Copies of the disks of all homes, as they were at one moment.
 pub(super) struct FrozenDisks(TempDir);
-
-impl FrozenDisks {
-    pub(super) fn lose(&self, home: LabHost, disk: &str) {
-        fs::remove_dir_all(self.0.path().join(home.name()).join(disk)).unwrap();
-    }
-}
 
 fn position(home: LabHost) -> usize {
     LabHost::SITES
@@ -78,7 +68,6 @@ impl Household {
         let network = LabNetwork::new(&"metro".parse().unwrap(), AddressPlan::Ipv4);
         let (count, policy) = match layout {
             HomeLayout::Two | HomeLayout::TwoWithOneKit => (2, "2+2"),
-            HomeLayout::TwoWithVoter => (3, "2+2"),
             HomeLayout::Three => (3, "4+2"),
             HomeLayout::Uneven => (3, "3+2"),
         };
@@ -95,9 +84,6 @@ impl Household {
                     format!("join {token} --location {name} --disk @/a=768MiB --disk @/b=256MiB")
                 }
                 Par if layout != HomeLayout::TwoWithOneKit => join(&token, name),
-                _ if layout == HomeLayout::TwoWithVoter => {
-                    format!("join {token} --location {name} --voter")
-                }
                 _ => format!("join {token} --location {name} --disk @/a=1GiB --disk @/b=1GiB"),
             };
             let mut machine = site.machine(name);
@@ -155,14 +141,6 @@ impl Household {
         wait_for_success("a push", || self.run(Ams, "sync @-mount --allow-degraded"));
     }
 
-    /// Stops a machine, and repeats its set-up with this command.
-    #[track_caller]
-    pub(super) fn set_up_again(&mut self, home: LabHost, line: &str) {
-        let machine = &mut self.machines[position(home)];
-        machine.shut_down();
-        self.network.on(home, || machine.set_up_server(line));
-    }
-
     pub(super) fn power_off(&mut self, home: LabHost) {
         self.network.unplug(home);
         self.machines[position(home)].power_off();
@@ -190,24 +168,6 @@ impl Household {
     #[track_caller]
     pub(super) fn wait_for_advice(&self, words: &str) -> String {
         wait_for("the advice", || advised_command(&self.status()?.0, words))
-    }
-
-    /// A node notes only after some seconds what is committed, and needs that note to start without a leader.
-    pub(super) fn wait_for_commit_note(&self, home: LabHost) {
-        let (_, applied) = wait_for("the node", || self.ask_node(home).ok_or("it is silent"));
-        let log = self.machine(home).dir().join("data/metad/log");
-        wait_for("the note of the last commit", || {
-            let noted = durable_end::load(&DiskMedia, &log).unwrap().committed;
-            holds(noted.is_some_and(|id| id.index >= applied), applied)
-        });
-    }
-
-    /// Restarts a machine after a power cut, and leaves its line as it is.
-    pub(super) fn reboot(&mut self, home: LabHost) {
-        self.wait_for_commit_note(home);
-        let machine = &mut self.machines[position(home)];
-        machine.power_off();
-        self.network.on(home, || machine.power_on());
     }
 
     /// Gives the main home an uplink of so many Mbit/s.

@@ -12,7 +12,6 @@ use tempfile::TempDir;
 /// The directories of a machine that are on its system disk.
 pub(super) const SYSTEM_DISK: &[&str] = &["data", ".local", ".config"];
 pub(super) const DATA_DISKS: &[&str] = &["a", "b"];
-pub(super) const ALL_DISKS: &[&str] = &["data", ".local", ".config", "a", "b"];
 
 /// Copies of some directories of a machine, as they were at one moment.
 pub(super) struct Image {

@@ -20,8 +20,6 @@ pub(crate) struct Machine {
     pub(crate) address: String,
     /// The address of the web page, or `off`.
     pub(crate) web: String,
-    /// Further variables of the set-up and its processes.
-    pub(crate) variables: Vec<(&'static str, String)>,
     name: String,
     base: PathBuf,
     line: String,
@@ -53,7 +51,6 @@ impl Site {
                 NEXT.fetch_add(1, Ordering::Relaxed)
             ),
             web: "off".to_owned(),
-            variables: Vec::new(),
             name: name.to_owned(),
             base: self.base().to_owned(),
             line: String::new(),
@@ -101,8 +98,7 @@ impl Machine {
         command.args(self.words(&own)).env_remove("XDG_STATE_HOME");
         command
             .env("QSFS_METRICS", "off")
-            .env("QSFS_WEB", &self.web)
-            .envs(self.variables.clone());
+            .env("QSFS_WEB", &self.web);
         command
     }
 

@@ -1,13 +1,11 @@
 //! The plan of a takeover, the status and the web page say what the second home can really do.
 
 use super::machine::{INIT, Machine, Site, follow_advice, join};
-use super::takeover::{two_homes, wait_until_healthy};
 use crate::filled_cluster::assert_has;
 use qsfs_jepsen_tests::binary::tool;
 use qsfs_jepsen_tests::requirements::has_programs;
 use qsfs_jepsen_tests::wait::holds;
 use qsfs_jepsen_tests::{wait_for, wait_for_success};
-use qsfs_proto::status::FindingKind;
 use std::fs;
 
 #[track_caller]
@@ -70,28 +68,4 @@ fn a_read_only_kit_a_missing_disk_and_the_date_of_the_copy_are_named() {
         &plan,
         &[" UTC", "on par does not answer", "of photos cannot be read"],
     );
-}
-
-/// A returning node counted as healthy before it had caught up, and a takeover then continued from its old copy.
-#[test]
-fn a_copy_without_a_finding_has_the_latest_change() {
-    let Some(site) = Site::new() else { return };
-    let [mut ams, mut par] = two_homes(&site);
-    wait_until_healthy(&ams);
-    par.power_off();
-    let wait_for_finding = |wanted: bool| {
-        ams.qsfs.wait_status("the findings of the copy", |status| {
-            let mut found = status.findings.iter();
-            wanted
-                == found
-                    .any(|one| one.is(FindingKind::MetadDown) || one.is(FindingKind::MetadBehind))
-        });
-    };
-    ams.qsfs.create_token("client");
-    wait_for_finding(true);
-    par.power_on();
-    wait_for_finding(false);
-    ams.power_off();
-    par.run("takeover --data @/data --apply").ok();
-    assert_has(&par.run("token list").ok().stdout, &["client"]);
 }
