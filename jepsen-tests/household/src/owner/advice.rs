@@ -144,7 +144,10 @@ impl Owner {
                 {
                     self.restart_named(&finding.text)?
                 }
-                ("AT_RISK_UNKNOWN", Some(volume)) if finding.text.contains(" min ") => {
+                // A new leader cannot say for how long the writer has been silent.
+                ("AT_RISK_UNKNOWN", Some(volume))
+                    if has_waited || finding.text.contains(" min ") =>
+                {
                     self.free_volume(volume)?
                 }
                 ("DATA_UNREADABLE", Some(volume)) if has_waited => {
