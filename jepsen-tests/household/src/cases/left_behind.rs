@@ -1,8 +1,9 @@
 //! Work that a takeover or a recovery leaves behind.
 
 use super::{KIB, add_photos, homes};
-use crate::household::SECOND;
+use crate::household::{DAY, MINUTE, SECOND};
 use crate::owner::{Disks, LAPTOP, MINI, NAS, Owner, PHOTOS, mount_point};
+use crate::status::between;
 use crate::violation::{Verdict, ensure};
 use std::time::Duration;
 
@@ -83,16 +84,171 @@ pub(super) fn a_push_at_the_start_of_an_outage_costs_no_confirmed_tail(
     owner.settle()
 }
 
-/// A known fault: the volume lacks these photos, because their segment went on growing after the next push.
-pub(super) fn a_takeover_of_three_homes_only_sets_a_confirmed_tail_aside(
+/// The volume lacked these photos, because their segment went on growing after the next push.
+pub(super) fn a_takeover_of_three_homes_keeps_a_tail_that_went_on_growing(
     owner: &mut Owner,
 ) -> Verdict {
     homes(owner, 3, "")?;
     let in_tail = take_over_while_behind(owner, 70 * SECOND, Some(Disks::All))?;
+    owner.demand_at(MINI, &mount_point(PHOTOS), in_tail)?;
+    owner.settle()
+}
+
+/// Waits until the only finding about work that was left behind has these words, and returns its text.
+fn wait_for_only_finding(owner: &mut Owner, words: &str) -> Verdict<String> {
+    let mut found = Vec::new();
+    let what = format!("a finding with \"{words}\"");
+    owner.household.wait_for(15 * MINUTE, &what, |household| {
+        let findings = household
+            .status(MINI)
+            .into_iter()
+            .flat_map(|status| status.findings);
+        let left = findings
+            .filter(|one| ["DATA_STRANDED", "STATE_SET_ASIDE"].contains(&one.name.as_str()));
+        found = left.map(|one| one.text).collect();
+        found.iter().any(|text| text.contains(words))
+    })?;
+    owner.household.note(found.join("\n"));
+    ensure(found.len() == 1, "one event raises one finding")?;
+    Ok(found.remove(0))
+}
+
+/// Demands these photos from an export with the kit, a mount and an extraction of a state.
+fn demand_from_all_readers(owner: &mut Owner, state: &str, photos: &[String]) -> Verdict {
+    let (exported, is_complete) = owner.export_with_kit(PHOTOS)?;
+    ensure(
+        is_complete && photos.iter().all(|name| exported.contains(name)),
+        &format!("the export has {photos:?}; it has {exported:?}"),
+    )?;
+    owner.demand_in_state(PHOTOS, state, photos)
+}
+
+/// The second home pushed the beginning of a datafile under the id of the whole one. That was then no longer repaired,
+/// and no rollback could go to its state.
+pub(super) fn a_state_that_is_set_aside_stays_whole_beside_a_continued_tail(
+    owner: &mut Owner,
+) -> Verdict {
+    homes(owner, 2, "")?;
+    take_over_while_behind(owner, 70 * SECOND, None)?;
+    ensure(
+        owner.push(MINI, PHOTOS, true),
+        "the second home pushes the tail",
+    )?;
+    owner.switch_on(NAS);
+    let text = wait_for_only_finding(owner, "only on nas")?;
+    let state = between(&text, "photos@", ",").unwrap_or_default();
+    let photos = owner.photos(PHOTOS);
+    demand_from_all_readers(owner, state, &photos[4..])?;
+    let line = format!("--local-admin volume rollback {PHOTOS} {state} --takeover --apply");
+    owner.household.must(MINI, &line).map(drop)
+}
+
+/// Lets both homes push photos, after the second one has got others from the tail. Returns those of the main home.
+fn let_both_homes_go_on(owner: &mut Owner) -> Verdict<Vec<String>> {
+    let in_tail = owner.write(NAS, PHOTOS, 2, 64 * KIB);
+    ensure(owner.confirm_tail(PHOTOS), "the tail has all changes")?;
+    owner.set_line(NAS, false);
+    ensure(owner.take_over(MINI, ""), "the second home takes over")?;
+    let left = owner.write(NAS, PHOTOS, 2, 64 * KIB);
+    let newest = owner.write(MINI, PHOTOS, 1, 64 * KIB);
+    ensure(
+        owner.push(NAS, PHOTOS, true) && owner.push(MINI, PHOTOS, true),
+        "both homes push",
+    )?;
+    owner.set_line(NAS, true);
+    wait_for_only_finding(owner, "losing side")?;
+    owner.household.wait(MINUTE);
+    for home in [NAS, MINI] {
+        owner.demand_at(home, &mount_point(PHOTOS), [&in_tail[..], &newest].concat())?;
+    }
+    Ok(left)
+}
+
+/// What the losing side had pushed was never repaired, and could not be mounted.
+pub(super) fn the_losing_side_becomes_a_state_that_outlives_its_home(owner: &mut Owner) -> Verdict {
+    homes(owner, 2, "")?;
+    let left = let_both_homes_go_on(owner)?;
+    let text = wait_for_only_finding(owner, "mount them as")?;
+    let state = between(&text, "photos@", ",").unwrap_or_default();
+    owner.household.wait(3 * MINUTE);
+    owner.destroy(NAS, Disks::All);
+    owner.household.wait(MINUTE);
+    demand_from_all_readers(owner, state, &left)?;
+    owner.settle()
+}
+
+/// No finding named these photos, and the agent deleted them after 30 days.
+pub(super) fn a_tail_that_only_the_reinstalled_loser_has_is_reported_and_kept(
+    owner: &mut Owner,
+) -> Verdict {
+    homes(owner, 2, "")?;
+    owner.cut_power(MINI);
+    owner.household.wait(70 * SECOND);
+    let left = owner.write(NAS, PHOTOS, 2, 64 * KIB);
+    owner.household.wait(10 * SECOND);
+    owner.destroy(NAS, Disks::System);
+    owner.switch_on(MINI);
+    owner.household.wait(5 * SECOND);
+    ensure(owner.take_over(MINI, ""), "the second home takes over")?;
+    add_photos(owner, true)?;
+    owner.blank.remove(NAS);
+    owner.reinstall(NAS)?;
+    let text = wait_for_only_finding(owner, "mount them as")?;
+    owner.household.skip(35 * DAY);
+    owner.household.wait(3 * MINUTE);
+    let state = between(&text, "photos@", ",").unwrap_or_default();
+    demand_from_all_readers(owner, state, &left)?;
+    owner.settle()
+}
+
+/// Nothing named these photos, and the agent deleted them after 30 days.
+pub(super) fn a_restored_backup_names_the_later_pushes(owner: &mut Owner) -> Verdict {
+    homes(owner, 1, "")?;
+    owner.back_up_metadata()?;
+    add_photos(owner, false)?;
+    owner.destroy(NAS, Disks::System);
+    owner.restore_backup()?;
+    owner.settle()?;
+    ensure(owner.rescues == 2, "the owner copies the photos back")
+}
+
+/// Nothing named the photos of the home that the owner had passed over.
+pub(super) fn a_home_that_a_recovery_has_passed_over_brings_its_pushes(
+    owner: &mut Owner,
+) -> Verdict {
+    homes(owner, 2, "")?;
+    owner.household.wait(90 * SECOND);
+    owner.destroy(NAS, Disks::System);
+    owner.take_over(MINI, "");
+    add_photos(owner, true)?;
+    owner.destroy(MINI, Disks::System);
+    let line = owner.prepare_recovery(NAS);
+    owner
+        .household
+        .must(NAS, &format!("{line} --accept-loss"))?;
+    owner.main = NAS;
+    owner.finish_recovery(NAS)?;
+    owner.settle()?;
+    ensure(owner.rescues == 2, "the owner copies the photos back")
+}
+
+/// Every takeover made the mounts accept data from a thief with a former kit again.
+pub(super) fn keys_stay_retired_after_a_takeover(owner: &mut Owner) -> Verdict {
+    homes(owner, 2, "")?;
+    owner.rotate_key()?;
+    owner
+        .household
+        .must(NAS, &format!("key reencrypt {}", mount_point(PHOTOS)))?;
+    owner.household.wait(20 * SECOND);
+    owner.cut_power(NAS);
+    ensure(owner.take_over(MINI, ""), "the second home takes over")?;
     owner.settle()?;
     ensure(
-        owner.rescues == in_tail.len(),
-        "the owner copies them from the state that is set aside",
+        !owner
+            .household
+            .log(NAS)
+            .contains("accepts data with retired keys"),
+        "the mount keeps them retired",
     )
 }
 

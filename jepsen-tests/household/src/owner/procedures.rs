@@ -11,7 +11,7 @@ const METAD_DATA: &str = "/var/lib/qsfs/metad";
 
 impl Owner {
     /// Follows "Reinstall a machine", also if it was the only one, or "A machine is lost with its disks".
-    pub(super) fn reinstall(&mut self, name: Name) -> Verdict {
+    pub(crate) fn reinstall(&mut self, name: Name) -> Verdict {
         if name == LAPTOP {
             self.give_newest_kit(LAPTOP);
             // Its set-up fails while a home writes in its place, and is then repeated when nobody does.

@@ -1,11 +1,12 @@
 //! How the owner gets back the work that a takeover or a recovery has left behind. They look only where a finding
 //! says.
 
+use super::judge::Found;
 use super::procedures::SPARE_MOUNT_POINT;
 use super::{Owner, Without, mount_point};
 use crate::household::Name;
 use crate::status::{Status, between};
-use crate::violation::Verdict;
+use crate::violation::{Verdict, Violation};
 
 /// The owner gives up what so many exports in a row have left out.
 const EXPORTS_MAX: u32 = 4;
@@ -39,26 +40,14 @@ impl Owner {
                 format!("--volume {volume}"),
             ),
         };
-        let target = self.household.path(machine, RESCUED);
-        let _ = std::fs::remove_dir_all(&target);
-        let export = self
-            .household
-            .run(machine, &format!("cache export {source} --to {RESCUED}"));
-        if !matches!(export.code, Some(0 | INCOMPLETE)) {
+        let Some((found, is_complete)) = self.try_export(machine, &source)? else {
             return Ok(false);
-        }
-        // A known fault: a report can outlive its data.
-        if host.is_some() && export.text().contains("nothing to export") {
-            return Ok(self.end_report(volume, client));
-        }
-        for epoch in std::fs::read_dir(target).into_iter().flatten().flatten() {
-            let found = self.photos_in(&epoch.path(), "an export")?;
-            self.rescued.extend(found);
-        }
+        };
+        self.rescued.extend(found);
         self.copy_back(volume)?;
-        self.incomplete_exports += u32::from(!export.is_ok());
+        self.incomplete_exports += u32::from(!is_complete);
         let option = match self.incomplete_exports {
-            _ if export.is_ok() => "",
+            _ if is_complete => "",
             // The missing disks may still be searched or repaired.
             ..EXPORTS_MAX => return Ok(false),
             _ => "--accept-loss",
@@ -73,7 +62,48 @@ impl Owner {
             .is_ok())
     }
 
-    /// Ends the finding about a client that has nothing to export. That deletes nothing.
+    /// Returns the photos that an export gives, and whether it is complete. Returns `None` if it fails.
+    fn try_export(&mut self, machine: Name, source: &str) -> Verdict<Option<(Found, bool)>> {
+        let target = self.household.path(machine, RESCUED);
+        let _ = std::fs::remove_dir_all(&target);
+        let export = self
+            .household
+            .run(machine, &format!("cache export {source} --to {RESCUED}"));
+        let mut found = Found::new();
+        for branch in std::fs::read_dir(target).into_iter().flatten().flatten() {
+            found.extend(self.photos_in(&branch.path(), "an export")?);
+        }
+        Ok(matches!(export.code, Some(0 | INCOMPLETE)).then_some((found, export.is_ok())))
+    }
+
+    /// Like [`Self::try_export`], for what is on the backends.
+    pub(crate) fn export_with_kit(&mut self, volume: Name) -> Verdict<(Found, bool)> {
+        let source = format!("--kit {}", self.kits[volume]);
+        Ok(self.try_export(self.main, &source)?.unwrap_or_default())
+    }
+
+    /// Demands these photos from a mount of a retained state, and from its extraction.
+    pub(crate) fn demand_in_state(
+        &mut self,
+        volume: Name,
+        state: &str,
+        names: &[String],
+    ) -> Verdict {
+        let machine = self.main;
+        let mount = self.mount_for_a_while(machine, &format!("{volume}@{state}"), volume);
+        self.demand_at(machine, SPARE_MOUNT_POINT, names.to_vec())?;
+        self.household.stop(machine, mount)?;
+        let option = format!("--state {state}");
+        match self.extract(&option, volume, Without::Nothing, names.to_vec())? {
+            (names, _) if names.is_empty() => Ok(()),
+            (names, output) => Err(Violation::Lost {
+                place: format!("an extraction of state {state}\n{output}"),
+                names,
+            }),
+        }
+    }
+
+    /// Ends the finding about a client whose state directory is gone. That deletes nothing.
     fn end_report(&mut self, volume: Name, client: &str) -> bool {
         let line =
             format!("--local-admin cache discard --volume {volume} --client {client} --apply");
