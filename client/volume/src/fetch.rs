@@ -52,6 +52,7 @@ use qsfs_fs::store_api::StoreError;
 use qsfs_link::Class;
 use qsfs_proto::ErrorKind;
 use qsfs_proto::api::MetadError;
+use qsfs_proto::internal::VolumeBreaks;
 use qsfs_zstor::codec::{ChunkError, ObjectError, PIECE_BYTES, StripeError, TooFewShards};
 use qsfs_zstor::id::{BackendId, DatafileId, Stream, VolumeId};
 use qsfs_zstor::internal::SpareBuffers;
@@ -67,6 +68,8 @@ use std::time::{Duration, Instant};
 #[doc(hidden)]
 pub use crate::compat::fetch::*;
 
+/// How long a read waits to hear whether a takeover has brought back data with retired keys.
+const BREAKS_WAIT_MAX: std::time::Duration = std::time::Duration::from_secs(3);
 /// Plaintext bytes of a group: the consecutive chunks that are handled together, because most reads need them all.
 pub(crate) const GROUP_BYTES: u32 = qsfs_zstor::codec::CHUNK_BYTES;
 /// Size of the cache of plaintext chunks.
@@ -194,7 +197,7 @@ pub struct Fetcher {
     volume: VolumeId,
     key: Mutex<VolumeKey>,
     /// The start of the cluster after which the breaks of the volume were last read, and these breaks.
-    breaks: Mutex<(u64, qsfs_proto::internal::VolumeBreaks)>,
+    breaks: Mutex<(u64, VolumeBreaks)>,
     objects: Mutex<Objects>,
     object_flights: Flights<(DatafileId, Class), ObjectResult>,
     record_flights: Flights<DatafileId, Result<EncodingRecord, FetchError>>,
@@ -265,6 +268,11 @@ impl Fetcher {
         *self.key.lock() = key;
     }
 
+    /// Notes the breaks that the volume has after this start of the cluster.
+    pub(crate) fn note_breaks(&self, start: u64, breaks: VolumeBreaks) {
+        *self.breaks.lock() = (start, breaks);
+    }
+
     /// Returns the key for the present state. A takeover may have set the volume back while the session runs.
     async fn key(&self) -> VolumeKey {
         let key = self.key.lock().clone();
@@ -274,9 +282,10 @@ impl Fetcher {
         }
         // Without an answer, the keys stay retired.
         if self.breaks.lock().0 != start
-            && let Ok(breaks) = self.cluster.breaks(self.volume).await
+            && let Ok(Ok(breaks)) =
+                tokio::time::timeout(BREAKS_WAIT_MAX, self.cluster.breaks(self.volume)).await
         {
-            *self.breaks.lock() = (start, breaks);
+            self.note_breaks(start, breaks);
         }
         key.after_setback(self.breaks.lock().1.setback_for(retired.count))
     }

@@ -129,7 +129,8 @@ fn move_extents(
 
 impl Namespace {
     /// Makes the rows what they would be if `records` had named the datafile `to` instead of `from`. Returns false, and
-    /// changes nothing, if other records have used one of the two as well.
+    /// changes nothing, if other records have used one of the two as well. No journal has this change, so the caller
+    /// must flush it.
     #[doc(hidden)]
     pub fn rename_datafile<'a>(
         &self,

@@ -297,6 +297,10 @@ impl TailReceiver {
         if let Some(sequence) = self.datafiles.remove(&from) {
             self.datafiles.entry(to).or_insert(sequence);
         }
+        // No replay repeats this change. After a crash, the rows of operations that count as applied would have the
+        // former id.
+        let flushed = self.namespace.flush();
+        flushed.inspect_err(|_| self.diverged = true)?;
         Ok(true)
     }
 

@@ -85,6 +85,7 @@ impl MountInputs {
         block_in_place(|| generation.save(parts.media.as_ref(), &parts.dir));
         take_back_unknown(parts, &volume, &records, (began_anew, &breaks), standby)?;
         let fetcher = Fetcher::new(cluster, Arc::clone(&backends), id, parts.key.clone());
+        fetcher.note_breaks(began_anew, breaks.clone());
         let from = RecoverFrom {
             dir: parts.dir.clone(),
             media: Arc::clone(&parts.media),

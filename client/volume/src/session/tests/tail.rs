@@ -308,6 +308,25 @@ fn extents(session: &Session) -> (Vec<(Owner, FileExtent)>, Option<LiveBytes>) {
     (all, counted.unwrap())
 }
 
+/// The datafiles that the namespace would name if its process were killed now.
+fn datafiles_on_disk(session: &Session, base: &TempDir) -> Vec<DatafileId> {
+    let copy = base.path().join("crashed");
+    let mut cp = std::process::Command::new("cp");
+    assert!(
+        cp.arg("-r")
+            .arg(session.local().dir().names())
+            .arg(&copy)
+            .status()
+            .unwrap()
+            .success()
+    );
+    let used = qsfs_fs::namespace::Namespace::open(&copy)
+        .unwrap()
+        .live_datafiles()
+        .unwrap();
+    used.into_iter().map(|(id, _)| id).collect()
+}
+
 /// Writes, overwrites, clones and takes snapshots at random, and returns the contents of the files.
 fn change_at_random(session: &Session, rng: &mut StdRng) -> BTreeMap<String, Vec<u8>> {
     let mut files = BTreeMap::<String, Vec<u8>>::new();
@@ -356,6 +375,7 @@ async fn a_tail_that_is_continued_after_a_break_gets_new_ids_on_every_mount() {
         cluster.0.lock().refuse_commits = true;
         let files = change_at_random(&session, &mut rng);
         follower.follow_now().await.unwrap();
+        follower.filesystem.namespace().flush().unwrap();
         let (_, former) = extents(&session);
         kill(session).await;
         let committed = cluster.back_up();
@@ -393,6 +413,11 @@ async fn a_tail_that_is_continued_after_a_break_gets_new_ids_on_every_mount() {
         })
         .await;
         assert!(extents(&session) == extents(&replayed), "seed {seed}");
+        let after_crash = datafiles_on_disk(&follower, &base);
+        assert!(
+            former.iter().all(|id| !after_crash.contains(id)),
+            "seed {seed}"
+        );
         for mount in [session, follower, replayed] {
             for (name, data) in &files {
                 assert!(
