@@ -215,12 +215,15 @@ fn note_stripe<K: Kv>(
         return Ok(());
     };
     if found.stream == Stream::Meta && fork.is_losing(age(found)) {
-        let known = state.known_stripes(found.volume, found.datafile)?;
         fork.newest = fork.newest.max(age(found));
-        if known
-            .iter()
-            .any(|known| (known.stream, known.plain_bytes) == (found.stream, found.plain_bytes))
-        {
+        // A record shows that the volume has this journal too, unless it is the record of the retained branch.
+        let breaks = state.recorded_breaks(found.volume)?;
+        let is_retained = breaks.at(fork.epoch).is_some_and(|one| one.left_state != 0);
+        let known = state.known_stripes(found.volume, found.datafile)?;
+        let is_same = |known: &EncodingRecord| {
+            (known.stream, known.plain_bytes) == (found.stream, found.plain_bytes)
+        };
+        if !is_retained && known.iter().any(is_same) {
             fork.settled = fork.settled.max(age(found));
         }
     }

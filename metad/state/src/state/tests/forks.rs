@@ -382,6 +382,14 @@ fn a_stranded_branch_is_a_retained_state_until_its_discard() {
     }
     assert!(!cluster.state().has_unretained_branch(BackendId(1)).unwrap());
 
+    // After a restore, the search finds the stripe with which the branch was encoded again since the backup.
+    let again = EncodingRecord {
+        salt: whole(613, Stream::Meta).salt,
+        ..pushed[1].clone()
+    };
+    search(&mut cluster, 1, &[again]);
+    assert_eq!(stranded(&cluster), [612]);
+
     settle(&mut cluster, 612, true).unwrap();
     advance_retention(&mut cluster);
     assert_eq!(ids_in(&cluster, RecordView::All), [10, 500]);
