@@ -24,7 +24,7 @@ use qsfs_volume::kit::RecoveryKit;
 use qsfs_volume::state::{ClientFile, StateLock, lock};
 use qsfs_volume::store::layout::{Stage, StateDir};
 use qsfs_volume::store::open::names_in;
-use qsfs_zstor::id::{DatafileId, Epoch, Stream};
+use qsfs_zstor::id::{DatafileId, Stream};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::fs::Permissions;
@@ -60,8 +60,8 @@ struct EpochExport {
     unpushed: Unpushed,
     /// The newest journal, if the changes are on the backends.
     journal: Option<DatafileId>,
-    /// The takeover that has left the changes on the backends.
-    fork: Option<Epoch>,
+    /// The branch that has the changes on the backends.
+    fork: Option<VolumeFork>,
     /// The number of the state, if a takeover has set it aside.
     set_aside: Option<u64>,
     /// The local datafiles that have the changes.
@@ -111,10 +111,10 @@ pub(crate) async fn run(
             && unpushed.damage.is_empty()
             && !unpushed.lacks_earlier_changes()
     });
-    let (mut found, fork_notes) = with_pushed(found, &state, cluster).await?;
+    let (mut found, fork_notes) =
+        with_pushed(found, &state, cluster, arguments.to.is_some()).await?;
     let mut trees = Vec::new();
     if let Some(target) = &arguments.to {
-        note_forks(&found, fork_notes.as_ref());
         export(&mut found, &media, &state, target, cluster).await?;
         note_forks(&found, fork_notes.as_ref());
         trees = tokio::task::block_in_place(|| {
@@ -167,7 +167,11 @@ async fn run_with_kit(
     let kit = RecoveryKit::load(path)?;
     let connection = cluster.connect_with_kit(&kit)?;
     let reader = ForkReader::new(connection.context(), &kit)?;
-    let left = forks::stranded(&reader).await?;
+    let notes = ForkNotes::of(&connection, kit.volume_id).filter(|_| arguments.to.is_some());
+    let left = forks::stranded(&reader, notes.as_ref()).await?;
+    if let Some(notes) = &notes {
+        left.set_aside.iter().for_each(|one| notes.note_begun(one));
+    }
     let mut found = load_pushed(&reader, &left.forks, &[]).await?;
     let set_aside = load_pushed(&reader, &left.set_aside, &[]).await?;
     found.extend(
@@ -180,8 +184,6 @@ async fn run_with_kit(
             }),
     );
     if let Some(target) = &arguments.to {
-        let notes = ForkNotes::of(&connection, kit.volume_id);
-        note_forks(&found, notes.as_ref());
         let target = create_target(target)?;
         found.iter_mut().for_each(|found| found.write_to(&target));
         note_forks(&found, notes.as_ref());
@@ -237,7 +239,7 @@ async fn load_pushed(
         found.push(EpochExport {
             unpushed: reader.load(fork, &local, scratch.path()).await?,
             journal: fork.stranded.last().copied(),
-            fork: Some(fork.epoch),
+            fork: Some(fork.clone()),
             set_aside: None,
             datafiles: BTreeSet::new(),
             exported: None,
@@ -261,12 +263,14 @@ async fn with_pushed(
     mut local: Vec<EpochExport>,
     state: &StateDir,
     cluster: &ClusterChoice,
+    is_copying: bool,
 ) -> anyhow::Result<(Vec<EpochExport>, Option<ForkNotes>)> {
     let asked = async {
         let (connection, kit) = qsfs_admin::stranded::connect_in(cluster, state)?;
         let reader = ForkReader::new(connection.context(), &kit)?;
-        let notes = ForkNotes::of(&connection, kit.volume_id);
-        anyhow::Ok((forks::stranded(&reader).await?.forks, reader, notes))
+        let notes = ForkNotes::of(&connection, kit.volume_id).filter(|_| is_copying);
+        let left = forks::stranded(&reader, notes.as_ref()).await?;
+        anyhow::Ok((left.forks, reader, notes))
     };
     let (mut found, notes) = match asked.await {
         Ok((forks, reader, notes)) => (load_pushed(&reader, &forks, &local).await?, notes),
@@ -353,16 +357,11 @@ fn is_epoch_complete(found: &[EpochExport], one: &EpochExport) -> bool {
         .all(|other| other.name() != one.name() || other.is_complete())
 }
 
-/// Notes for `qsfs cache discard --volume` how far the export of each history on the backends has come.
+/// Notes for `qsfs cache discard` which branches on the backends were exported completely.
 fn note_forks(found: &[EpochExport], notes: Option<&ForkNotes>) {
-    for one in found {
-        let journal = one.journal.filter(|_| is_epoch_complete(found, one));
-        if let (Some(notes), Some(fork)) = (notes, one.fork)
-            && let Err(error) = notes.note(fork, journal)
-        {
-            warn(&format!(
-                "a discard cannot check what this export leaves out: {error:#}"
-            ));
+    for one in found.iter().filter(|one| is_epoch_complete(found, one)) {
+        if let (Some(notes), Some(fork)) = (notes, &one.fork) {
+            notes.note_complete(fork);
         }
     }
 }
@@ -659,8 +658,8 @@ fn findings(found: &[EpochExport]) -> anyhow::Result<()> {
         return Ok(());
     }
     let text = format!(
-        "{problems} files or directories were not exported completely, and {damage} journals could not be read \
-         completely; the original data is kept, and the same command continues the export"
+        "{problems} files or directories were not exported completely, and {damage} other parts are missing, as \
+         listed above; the original data is kept, and the same command continues the export"
     );
     Err(CommandError::new(ErrorKind::FindingsRemain, text).into())
 }

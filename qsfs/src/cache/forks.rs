@@ -1,7 +1,6 @@
 //! The part of `qsfs cache export` and `qsfs cache discard` that concerns the pushes of a takeover's losing side.
 
 use crate::output::notice;
-use anyhow::Context as _;
 use qsfs_admin::connection::ClusterConnection;
 use qsfs_fuse_client::run::MountOptions;
 use qsfs_proto::api::Mutation;
@@ -28,8 +27,12 @@ pub(crate) async fn check(options: MountOptions) {
     check.run().await;
 }
 
-/// Returns the forks that have stranded journals, and the states that are set aside.
-pub(super) async fn stranded(reader: &ForkReader) -> anyhow::Result<VolumeForks> {
+/// Returns the forks that have stranded journals, and the states that are set aside. With `notes`, an export begins
+/// here, and a discard will check it against all that is found at these forks later.
+pub(super) async fn stranded(
+    reader: &ForkReader,
+    notes: Option<&ForkNotes>,
+) -> anyhow::Result<VolumeForks> {
     let deadline = Instant::now() + SEARCH_WAIT_MAX;
     let mut found = reader.forks().await?;
     while found.unsearched > 0 && Instant::now() < deadline {
@@ -41,6 +44,9 @@ pub(super) async fn stranded(reader: &ForkReader) -> anyhow::Result<VolumeForks>
             "{} backends were not searched since the last takeover; `qsfs status` reports what is found on them",
             found.unsearched
         ));
+    }
+    if let Some(notes) = notes {
+        found.forks.iter().for_each(|fork| notes.note_begun(fork));
     }
     found.forks.retain(|fork| !fork.stranded.is_empty());
     Ok(found)
@@ -84,7 +90,7 @@ impl LeftBranches {
         Ok(all)
     }
 
-    /// The stranded branches that end with these journals.
+    /// The stranded branches that end with these journals, and have not got a longer tail since their export.
     pub(super) async fn ending_with(
         connection: &ClusterConnection,
         volume: VolumeId,
@@ -92,9 +98,11 @@ impl LeftBranches {
     ) -> anyhow::Result<Self> {
         let mut all = Self::all(connection, volume).await?;
         all.found.set_aside.clear();
-        all.found
-            .forks
-            .retain(|fork| journals.contains(&newest_journal(fork)));
+        let notes = all.notes.as_ref();
+        all.found.forks.retain(|fork| {
+            journals.contains(&newest_journal(fork))
+                && !notes.is_some_and(|notes| notes.has_left_out(fork))
+        });
         Ok(all)
     }
 
@@ -120,9 +128,7 @@ impl LeftBranches {
     pub(crate) fn has_left_out(&self) -> bool {
         let mut all = self.found.forks.iter().chain(&self.found.set_aside);
         let notes = self.notes.as_ref();
-        notes.is_some_and(|notes| {
-            all.any(|fork| notes.has_left_out(fork.epoch, newest_journal(fork)))
-        })
+        notes.is_some_and(|notes| all.any(|fork| notes.has_left_out(fork)))
     }
 
     /// Discards the branches if `apply` is set, and returns the plan.
@@ -170,26 +176,44 @@ impl ForkNotes {
         self.0.join(format!("takeover-{fork}"))
     }
 
-    /// Notes that an export has begun, or that it has all changes up to a journal.
-    pub(super) fn note(&self, fork: Epoch, journal: Option<DatafileId>) -> anyhow::Result<()> {
-        let path = self.path(fork);
-        if journal.is_none() && path.exists() {
-            return Ok(());
+    pub(super) fn note_begun(&self, fork: &VolumeFork) {
+        if !self.path(fork.epoch).exists() {
+            self.write(fork, "");
         }
-        let text = journal.map(|journal| journal.to_string());
-        // The directories above also get the kits of this user.
-        DirBuilder::new()
-            .recursive(true)
-            .mode(0o700)
-            .create(&self.0)
-            .and_then(|()| std::fs::write(&path, text.unwrap_or_default()))
-            .with_context(|| format!("writing {}", path.display()))
     }
 
-    /// Whether an export has begun, but lacks some of the changes up to this journal.
-    fn has_left_out(&self, fork: Epoch, journal: DatafileId) -> bool {
-        std::fs::read_to_string(self.path(fork)).is_ok_and(|text| text != journal.to_string())
+    pub(super) fn note_complete(&self, fork: &VolumeFork) {
+        self.write(fork, &end_of(fork));
     }
+
+    fn write(&self, fork: &VolumeFork, text: &str) {
+        let path = self.path(fork.epoch);
+        // The directories above also get the kits of this user.
+        let made = DirBuilder::new()
+            .recursive(true)
+            .mode(0o700)
+            .create(&self.0);
+        if let Err(error) = made.and_then(|()| std::fs::write(&path, text)) {
+            notice(&format!(
+                "a discard cannot check what this export leaves out: writing {}: {error}",
+                path.display()
+            ));
+        }
+    }
+
+    /// Whether an export has begun, but lacks some of the changes of this branch.
+    fn has_left_out(&self, fork: &VolumeFork) -> bool {
+        std::fs::read_to_string(self.path(fork.epoch)).is_ok_and(|text| text != end_of(fork))
+    }
+}
+
+/// Names the newest journal of a branch and the segments after it. Each disk that returns may bring more of them.
+fn end_of(fork: &VolumeFork) -> String {
+    let segments = fork
+        .tail
+        .iter()
+        .map(|one| format!(" {}-{}", one.id.epoch, one.id.number));
+    newest_journal(fork).to_string() + &segments.collect::<String>()
 }
 
 fn export_note(state: &StateDir, journal: DatafileId) -> PathBuf {
