@@ -3,6 +3,7 @@
 //! To add one, write its function in a module below, and put its name into [`with_cases`](crate::with_cases). The
 //! module `steps` has what cases do and demand beyond the owner's daily work.
 
+mod absence;
 mod left_behind;
 mod locations;
 mod lost_changes;
@@ -45,12 +46,23 @@ macro_rules! with_cases {
         $then! {
             self::an_ordinary_day_passes,
             self::a_home_without_a_leader_stays_calm,
+            absence::a_returning_home_keeps_its_copy,
+            absence::compaction_takes_no_old_file_from_a_returning_home,
+            absence::unchanged_data_does_not_cross_the_line_after_an_outage,
+            absence::a_volume_at_its_storage_limit_can_be_emptied_while_a_home_is_off,
+            absence::a_rollback_is_safe_only_when_the_second_home_knows_of_it,
+            absence::the_writer_keeps_its_copies_of_a_state_that_is_set_aside,
+            absence::a_push_below_the_policy_leaves_the_tail_on_the_disks,
+            absence::the_second_home_keeps_its_tail_until_all_pushes_have_arrived,
+            absence::a_state_that_is_set_aside_gives_the_files_after_a_missing_journal,
             left_behind::a_laptop_exports_what_it_has_pushed_to_a_burnt_home,
             left_behind::a_takeover_keeps_the_tail_of_the_safe_state_and_sets_the_rest_aside,
             left_behind::a_push_at_the_start_of_an_outage_costs_no_confirmed_tail,
             left_behind::a_takeover_of_three_homes_keeps_a_tail_that_went_on_growing,
             left_behind::a_state_that_is_set_aside_stays_whole_beside_a_continued_tail,
+            left_behind::a_push_of_changes_that_the_tail_had_brought_over_leaves_no_finding,
             left_behind::the_losing_side_becomes_a_state_that_outlives_its_home,
+            left_behind::a_discard_refuses_what_was_found_after_the_export,
             left_behind::a_tail_that_only_the_reinstalled_loser_has_is_reported_and_kept,
             left_behind::a_restored_backup_names_the_later_pushes,
             left_behind::a_home_that_a_recovery_has_passed_over_brings_its_pushes,

@@ -1,8 +1,9 @@
 //! Work that a takeover or a recovery leaves behind.
 
+use super::steps::ensure_has;
 use super::{KIB, add_photos, homes};
 use crate::household::{DAY, MINUTE, SECOND};
-use crate::owner::{Disks, LAPTOP, MINI, NAS, Owner, PHOTOS, mount_point};
+use crate::owner::{Disks, LAPTOP, MINI, NAS, Owner, PHOTOS, Without, mount_point};
 use crate::status::between;
 use crate::violation::{Verdict, ensure};
 use std::time::Duration;
@@ -37,11 +38,13 @@ pub(super) fn a_recovery_does_not_pass_over_an_unread_home(owner: &mut Owner) ->
     let line = owner.prepare_recovery(NAS);
     let output = owner.household.run(NAS, &line);
     if output.is_ok() {
+        // The judge shows what comes of that.
         owner.finish_recovery(NAS)?;
     } else {
-        ensure(
-            output.text().contains("MISSING"),
-            "the recovery names what it lacks",
+        ensure(output.code == Some(3), "the recovery asks for consent")?;
+        ensure_has(
+            &output.text(),
+            &["MISSING", "it was at parents/", "takeover", "gone for good"],
         )?;
     }
     owner.settle()
@@ -164,6 +167,30 @@ fn let_both_homes_go_on(owner: &mut Owner) -> Verdict<Vec<String>> {
     Ok(left)
 }
 
+/// The two journals have the same operations, but other ids of datafiles.
+pub(super) fn a_push_of_changes_that_the_tail_had_brought_over_leaves_no_finding(
+    owner: &mut Owner,
+) -> Verdict {
+    homes(owner, 2, "")?;
+    owner.write(NAS, PHOTOS, 2, 64 * KIB);
+    ensure(owner.confirm_tail(PHOTOS), "the tail has all changes")?;
+    owner.set_line(NAS, false);
+    ensure(owner.take_over(MINI, ""), "the second home takes over")?;
+    ensure(owner.push(NAS, PHOTOS, true), "the losing home pushes")?;
+    owner.set_line(NAS, true);
+    owner.wait_until("the comparison", |owner| {
+        owner
+            .household
+            .ask(MINI, "audit")
+            .stdout
+            .contains("found nothing lost")
+    })?;
+    owner.wait_for_status(MINI, "the end of the finding", |status| {
+        !status.has("DATA_STRANDED")
+    })?;
+    owner.wait_for_photos(NAS, &owner.photos(PHOTOS))
+}
+
 /// What the losing side had pushed was never repaired, and could not be mounted.
 pub(super) fn the_losing_side_becomes_a_state_that_outlives_its_home(owner: &mut Owner) -> Verdict {
     homes(owner, 2, "")?;
@@ -174,6 +201,24 @@ pub(super) fn the_losing_side_becomes_a_state_that_outlives_its_home(owner: &mut
     owner.destroy(NAS, Disks::All);
     owner.household.wait(MINUTE);
     demand_from_all_readers(owner, state, &left)?;
+    owner.settle()
+}
+
+/// The export found nothing while the losing home was away, and the discard then deleted the photos.
+pub(super) fn a_discard_refuses_what_was_found_after_the_export(owner: &mut Owner) -> Verdict {
+    homes(owner, 2, "")?;
+    owner.set_line(NAS, false);
+    ensure(owner.take_over(MINI, ""), "the second home takes over")?;
+    owner.write(NAS, PHOTOS, 2, 64 * KIB);
+    ensure(owner.push(NAS, PHOTOS, true), "the losing home pushes")?;
+    let (exported, _) = owner.export_with_kit(PHOTOS)?;
+    ensure(exported.is_empty(), "the early export has nothing")?;
+    owner.set_line(NAS, true);
+    wait_for_only_finding(owner, "losing side")?;
+    let line = format!("--local-admin cache discard --volume {PHOTOS} --apply");
+    let output = owner.household.run(MINI, &line);
+    ensure(!output.is_ok(), "the discard is refused")?;
+    ensure_has(&output.text(), &["--accept-loss"])?;
     owner.settle()
 }
 
@@ -198,6 +243,11 @@ pub(super) fn a_tail_that_only_the_reinstalled_loser_has_is_reported_and_kept(
     owner.household.wait(3 * MINUTE);
     let state = between(&text, "photos@", ",").unwrap_or_default();
     demand_from_all_readers(owner, state, &left)?;
+    let (lacking, _) = owner.extract("--state before-takeover", PHOTOS, Without::Nothing, left)?;
+    ensure(
+        lacking.is_empty(),
+        "the state before the takeover has the photos",
+    )?;
     owner.settle()
 }
 

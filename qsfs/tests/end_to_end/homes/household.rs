@@ -123,20 +123,6 @@ impl Household {
         self.network.on(home, || machine.run(line))
     }
 
-    /// Waits until the mount of the main home has the policy, which it learns only within some seconds. It learns of a
-    /// quota in the same way, and shows that as its size.
-    pub(super) fn wait_for_policy_at_mount(&self) {
-        for (quota, is_small) in [("512MiB", true), ("0", false)] {
-            self.run(Ams, &format!("volume set photos --quota {quota}"))
-                .ok();
-            wait_for("the size of the mount", || {
-                let size = rustix::fs::statvfs(self.mount()).unwrap();
-                let bytes = size.f_blocks * size.f_frsize;
-                holds((bytes <= 512 << 20) == is_small, bytes)
-            });
-        }
-    }
-
     pub(super) fn push(&self) {
         wait_for_success("a push", || self.run(Ams, "sync @-mount --allow-degraded"));
     }

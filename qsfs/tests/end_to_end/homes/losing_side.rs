@@ -1,6 +1,5 @@
 //! What the losing side of a takeover has pushed stays on its disks, is reported, and can be exported.
 
-use super::absence::BEYOND_SWEEPS;
 use super::album::Album;
 use super::household::{BEYOND_TIMERS, HomeLayout, Household};
 use super::machine::{INIT, Machine, Site, follow_advice, join};
@@ -194,22 +193,6 @@ fn the_export_has_all_that_differs_whatever_checkpoints_and_deletions_have_done(
         .ok();
 }
 
-#[test]
-fn a_push_of_changes_that_the_tail_had_brought_over_leaves_no_finding() {
-    let Some(household) = household() else { return };
-    fs::write(household.mount().join("late"), "in the tail").unwrap();
-    household.machine(Par).wait_to_read("late", "in the tail");
-    household.split();
-    household.push_at(Ams);
-    household.restore_line(Par);
-    household.wait_until_nothing_is_stranded();
-    assert_has(
-        &household.run(Par, "audit").ok().stdout,
-        &["found nothing lost"],
-    );
-    household.machine(Ams).wait_to_read("late", "in the tail");
-}
-
 /// The seeded bug is a mount that finds nothing lost although a photo is.
 #[test]
 fn the_checks_of_the_soak_test_catch_two_clusters_and_a_forgotten_history() {
@@ -379,48 +362,6 @@ fn shards_that_the_losing_side_has_deleted_are_rebuilt_without_a_scrub() {
         .ok();
 }
 
-/// The agent of a reinstalled main home deleted the tail that had the only copy of the last files.
-#[test]
-fn a_tail_that_only_the_reinstalled_loser_had_is_kept_and_can_be_extracted() {
-    let Some(site) = Site::new() else { return };
-    let [mut ams, mut par] = two_homes(&site);
-    wait_until_healthy(&ams);
-    par.shut_down();
-    ALBUM.add(&ams.mount(), 1);
-    let extract = |ams: &Machine, options: &str| {
-        let target = ams.dir().join("extracted");
-        drop(fs::remove_dir_all(&target));
-        let line = "extract --kit ~/photos.kit --from @/a --from @/b --to @/extracted";
-        let output = ams.run(&format!("{line} {options}"));
-        let found = ALBUM.read(&target).complete;
-        holds(found.contains(&1), output.stdout + &output.stderr)
-    };
-    wait_for("the photo in the tail", || extract(&ams, ""));
-    ams.run("extract --kit ~/photos.kit --from @/a --list --state before-takeover")
-        .fails_naming(&["no takeover"]);
-    ams.power_off();
-    for system in ["data", ".local", ".config"] {
-        drop(fs::remove_dir_all(ams.dir().join(system)));
-    }
-
-    par.power_on();
-    wait_for_success("the takeover", || par.run("takeover --data @/data --apply"));
-    let token = par.run("--local-admin=@/data/metad token create --role metad --ttl 1d");
-    let printed = ams.set_up(&join(token.ok().stdout.trim(), "ams"), "qsfs join ");
-    let (_, number) = printed.split_once("--state before-takeover-").unwrap();
-    let (number, _) = number.split_once('`').unwrap();
-    extract(&ams, &format!("--state before-takeover-{number}")).unwrap();
-    assert!(ALBUM.read(&par.mount()).complete.is_empty());
-    ALBUM.add(&par.mount(), 2);
-    wait_for_success("a push", || par.run("sync @-mount"));
-    std::thread::sleep(BEYOND_SWEEPS);
-    extract(&ams, "--state before-takeover").unwrap();
-    assert_eq!(
-        ALBUM.read(&ams.dir().join("extracted")).complete,
-        [1].into()
-    );
-}
-
 /// A laptop that writes for two homes. It has pushed the photos 1 and 2 only to the main home, which is then lost for
 /// good. The second home has taken over, and has written. The laptop is stopped meanwhile, or `is_killed`.
 fn laptop_after_a_fire(
@@ -533,30 +474,4 @@ fn a_discard_spares_what_the_export_has_left_out_unless_the_owner_insists() {
     let left = fs::read_dir(laptop.state_dir().join("datafiles")).unwrap();
     let left = Vec::from_iter(left.map(|entry| entry.unwrap().file_name()));
     assert!(!format!("{left:?}").contains(".data."), "{left:?}");
-}
-
-/// The plan had no line `MISSING`, and afterwards both homes wrote.
-#[test]
-fn a_recovery_does_not_pass_over_an_unread_home() {
-    let Some(site) = Site::new() else { return };
-    let [mut ams, mut par] = two_homes(&site);
-    ALBUM.add(&ams.mount(), 0);
-    wait_for_success("a push", || ams.run("sync @-mount"));
-    wait_until_healthy(&ams);
-    let recover = "recover --from-backends @/a @/b --kit ~/photos.kit --location ams --data @/new";
-    let label = || fs::read(ams.dir().join("a/qsfs/qsfs-label")).unwrap();
-    let before = label();
-    ams.run("volume set photos --push-interval 10m").ok();
-    wait_for("a new label", || holds(label() != before, "it is old"));
-    ams.power_off();
-    par.run("takeover --data @/data --apply").ok();
-    ALBUM.add(&par.mount(), 1);
-    wait_for_success("a push", || par.run("sync @-mount --allow-degraded"));
-    par.power_off();
-
-    let recover = format!("{recover} --name ams --listen {}:7400 --apply", ams.address);
-    let refused = ams.run(&recover).code_is(3);
-    assert_has(&refused.stdout, &["MISSING", "it was at par/"]);
-    assert_has(&refused.stderr, &["takeover", "gone for good"]);
-    ams.run(&format!("{recover} --accept-loss")).ok();
 }

@@ -199,6 +199,17 @@ impl HomesWithBranch {
         self.assert_left_file(&epochs[0]);
     }
 
+    #[track_caller]
+    fn assert_mounted(&self, state: &str) {
+        let newer = self.par.dir().join("newer");
+        fs::create_dir(&newer).unwrap();
+        self.par
+            .run(&format!("mount photos%{state} @/newer --kit ~/photos.kit"))
+            .ok();
+        self.assert_left_file(&newer);
+        self.par.run("umount @/newer").ok();
+    }
+
     /// The former writer has kept its copy of the branch. Exports that copy, and discards all stranded data.
     #[track_caller]
     fn export_and_discard_at_former_writer(&self) {
@@ -241,6 +252,22 @@ fn the_stranded_branch_of_6825deb2_is_exported_and_discarded() {
             && status.backends.iter().all(|backend| backend.state == "up")
     });
     homes.assert_exported(par, "--kit ~/photos.kit");
+    let state_in = |status: &Status| {
+        let mut texts = status.findings.iter().map(|finding| &finding.text);
+        texts.find_map(|text| {
+            Some(
+                text.split_once("mount them as photos@")?
+                    .1
+                    .split_once(',')?
+                    .0
+                    .to_owned(),
+            )
+        })
+    };
+    let status = par
+        .qsfs
+        .wait_status("its retained state", |status| state_in(status).is_some());
+    homes.assert_mounted(&state_in(&status).unwrap());
     homes.export_and_discard_at_former_writer();
     homes.assert_only_the_present_remains();
     par.run("key verify-kit --kit ~/retired.kit").code_is(12);
@@ -269,12 +296,8 @@ fn the_state_that_6825deb2_has_set_aside_is_read_and_discarded() {
             reports(status, FindingKind::StateSetAside)
                 && status.backends.iter().all(|backend| backend.state == "up")
         });
-    let newer = par.dir().join("newer");
-    fs::create_dir(&newer).unwrap();
-    par.run("mount photos%1 @/newer --kit ~/photos.kit").ok();
-    homes.assert_left_file(&newer);
-    par.run("umount @/newer").ok();
-
+    homes.assert_mounted("1");
+    homes.assert_exported(par, "--kit ~/photos.kit");
     homes.export_and_discard_at_former_writer();
     par.run("takeover --data @/data --discard-newer --apply")
         .ok();
