@@ -39,7 +39,7 @@ pub(crate) struct Files<'a> {
 }
 
 #[derive(Clone, Copy)]
-struct OpenFile {
+pub(crate) struct OpenFile {
     inode: u64,
     handle: u64,
 }
@@ -127,6 +127,11 @@ impl Files<'_> {
 
     /// Reads a file, which may be in a directory.
     pub(crate) fn read(&mut self, path: &str) -> Result<Vec<u8>, Errno> {
+        let file = self.open(path)?;
+        self.read_and_close(file)
+    }
+
+    pub(crate) fn open(&mut self, path: &str) -> Result<OpenFile, Errno> {
         let mut inode = ROOT;
         for name in path.split('/') {
             inode = number_at(&self.ask(Opcode::Lookup, inode, &ended(name))?, 0);
@@ -136,12 +141,15 @@ impl Files<'_> {
             }
         }
         let handle = number_at(&self.ask(Opcode::Open, inode, &[0; 8])?, 0);
-        let file = OpenFile { inode, handle };
+        Ok(OpenFile { inode, handle })
+    }
+
+    pub(crate) fn read_and_close(&mut self, file: OpenFile) -> Result<Vec<u8>, Errno> {
         let mut content = Vec::new();
         let read = loop {
             match self.ask(
                 Opcode::Read,
-                inode,
+                file.inode,
                 &file.range(content.len() as u64, REQUEST_BYTES),
             ) {
                 Ok(part) if part.is_empty() => break Ok(content),

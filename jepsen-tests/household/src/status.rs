@@ -36,6 +36,7 @@ pub(crate) struct Finding {
 pub(crate) struct VolumeStatus {
     pub(crate) name: String,
     pub(crate) writer: Option<String>,
+    pub(crate) head: u64,
     pub(crate) survives: String,
     pub(crate) advice: String,
     pub(crate) below_policy: u64,

@@ -42,15 +42,21 @@ pub(super) fn a_home_reads_its_disks_also_after_a_reboot_and_later_pushes_its_ch
     owner.wait_for_volume("the status", |volume| {
         volume.survives.contains("have all files")
     })?;
-    let mount = |owner: &mut Owner| owner.household.files(NAS, MOUNT).map(|files| files.mount);
-    let offline = mount(owner);
+    let offline = owner.photos(PHOTOS).pop().unwrap_or_default();
+    let mut files = owner.household.files(NAS, MOUNT).expect("it is mounted");
+    let (mount, content, open) = (files.mount, files.read(&offline), files.open(&offline));
     owner.set_line(NAS, true);
     owner.wait_until("the writer", |owner| {
         owner.write(NAS, PHOTOS, 1, KIB).len() == 1
     })?;
+    let files = owner
+        .household
+        .files(NAS, MOUNT)
+        .filter(|files| files.mount == mount);
+    let read = files.map(|mut files| files.read_and_close(open?));
     ensure(
-        mount(owner) == offline,
-        "the mount stays, so that open files stay open",
+        content.is_ok() && read == Some(content),
+        "an open file stays readable",
     )?;
     owner.wait_for_photos(MINI, &owner.photos(PHOTOS))
 }

@@ -293,6 +293,7 @@ pub(super) fn a_home_that_went_on_without_its_witnesses_stops_and_loses_no_push(
     add_photos(owner, false)?;
     let witnessed = owner.photos(PHOTOS);
     owner.household.wait(NOTED_AFTER);
+    let head = owner.status(MINI)?.volumes[0].head;
 
     owner.set_line(MINI, false);
     restore(owner, NAS, Disks::All);
@@ -303,6 +304,10 @@ pub(super) fn a_home_that_went_on_without_its_witnesses_stops_and_loses_no_push(
     owner.set_line(MINI, true);
     let text = owner.wait_for_finding(NAS, "METAD_WENT_BACK")?;
     ensure_has(&text, &["`qsfs takeover", "copy them out"])?;
+    ensure(
+        owner.status(MINI)?.volumes[0].head == head,
+        "the second home keeps its copy",
+    )?;
     owner.expect_photos(NAS, &restored)?;
     owner.expect(MINI, commands_in(&text).next().unwrap_or_default(), &[])?;
     owner.wait_for_finding(NAS, "DATA_STRANDED")?;
