@@ -354,6 +354,14 @@ async fn foreground(
     };
     drills.abort();
     fork_check.abort();
+    // This machine may never write again, and then no running mount reports what only it has.
+    let state = StateDir::new(state_dir);
+    if exit::kind_of(&error) == ErrorKind::Held
+        && let Ok(_unused_by_others) = qsfs_volume::state::lock(&state)
+        && let Err(error) = qsfs_admin::stranded::report_in(cluster, &state).await
+    {
+        tracing::warn!("cannot report the changes that are only on this machine: {error:#}");
+    }
     // A mistyped name of a volume has no key either.
     if let (Some(MountError::NoKey { .. }), Some(check)) = (error.downcast_ref(), running_check)
         && let Ok(Ok(checked)) = tokio::time::timeout(NAME_CHECK_MAX, check).await
