@@ -39,16 +39,6 @@ const QUICK_CHECK: Duration = Duration::from_secs(2);
 /// Longest time for which the check of a disk holds all deletions up. Checks take minutes, unless the agent hangs.
 const HOLD_MAX: Duration = Duration::from_secs(3_600);
 
-/// Whether the position on a disk must stop this node. A later start says so only on the disks of its own location:
-/// elsewhere, it is that of a second cluster, between which the owner chooses.
-pub(super) fn is_objection(relation: Relation, is_at_home: bool) -> bool {
-    match relation {
-        Relation::Past => false,
-        Relation::LaterStart => is_at_home,
-        Relation::Lacking => true,
-    }
-}
-
 pub(super) fn describe(backend: &Backend) -> String {
     format!(
         "disk {} on {}/{}",
@@ -233,7 +223,8 @@ impl DiskWitnesses {
             if let Some(stored) = key.and_then(|key| key.open(&reported.position)) {
                 let seen = stored.position;
                 let relation = seen.relation_to_leader(&self.machine, &self.log)?;
-                if is_objection(relation, is_at_home) {
+                // Wherever this disk is, its agent now obeys this leader, who would delete the later pushes.
+                if relation != Relation::Past {
                     self.witnesses.object(Objection {
                         witness: describe(backend),
                         seen,
@@ -241,11 +232,9 @@ impl DiskWitnesses {
                     });
                     return Ok(Err(Objected));
                 }
-                if relation == Relation::Past {
-                    disk.stores = stored.stores;
-                    // The losing side of a takeover has counted stores that this history lacks.
-                    disk.highest = disk.highest.max(stored.stores.min(counted));
-                }
+                disk.stores = stored.stores;
+                // The losing side of a takeover has counted stores that this history lacks.
+                disk.highest = disk.highest.max(stored.stores.min(counted));
             }
             (disk.reported, disk.ordered) = (reported, None);
             let is_behind = disk.is_behind(counted);

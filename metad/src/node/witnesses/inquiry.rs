@@ -228,7 +228,8 @@ impl Inquiry {
             let seen = stored.position;
             let relation = seen.relation_to_log(&self.machine, &self.log)?;
             let is_at_home = backend.location == self.node.location;
-            if super::disks::is_objection(relation, is_at_home) {
+            // A later start elsewhere is that of a second cluster, between which the owner chooses.
+            if relation == Relation::Lacking || (relation == Relation::LaterStart && is_at_home) {
                 witnesses.object(Objection {
                     witness: super::disks::describe(backend),
                     seen,
