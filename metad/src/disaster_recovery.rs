@@ -468,10 +468,13 @@ async fn check_majority_lost(
     };
     // This node would count as one more vote, unless its log has been given up already.
     let own = (!dir.is_renewing()).then_some(node.id.0);
+    // After the restore of an image, each of two nodes may take the other for the only voter. Neither asks for votes.
+    let is_voter = |id| voters.sets.iter().any(|set| set.contains(&id));
+    let has_candidate = live.have_candidate || own.is_some_and(is_voter);
     let answering = live.answering.join(", ");
     let state = if live.have_leader {
         "and have a leader: the cluster still works"
-    } else if !went_back && voters.may_have_majority(&live.answering, own) {
+    } else if !went_back && has_candidate && voters.may_have_majority(&live.answering, own) {
         "and are enough for a majority: the cluster is not lost"
     } else {
         return Ok(());
@@ -485,6 +488,8 @@ async fn check_majority_lost(
 /// The other metads that answer.
 pub(crate) struct LiveMetads {
     pub(crate) have_leader: bool,
+    /// Whether one of them takes itself for a voter.
+    have_candidate: bool,
     pub(crate) answering: Vec<String>,
 }
 
@@ -506,6 +511,7 @@ impl LiveMetads {
         if others.is_empty() {
             return Ok(Self {
                 have_leader: false,
+                have_candidate: false,
                 answering: Vec::new(),
             });
         }
@@ -515,13 +521,18 @@ impl LiveMetads {
             .map(|address| Ok((client(vec![address.clone()])?.stale(), address)))
             .collect::<Result<_, NodeError>>()?;
         let each = each.iter().map(|(client, address)| async move {
-            let lives = client.members().await.is_ok() && !has_gone_back(client).await;
-            lives.then(|| address.clone())
+            let members = client.members().await.ok()?;
+            let is_learner = members
+                .iter()
+                .any(|one| one.address == *address && !one.voter);
+            (!has_gone_back(client).await).then(|| (address.clone(), !is_learner))
         });
         let (led, answering) = futures::join!(all.members(), futures::future::join_all(each));
+        let (answering, votes): (_, Vec<_>) = answering.into_iter().flatten().unzip();
         Ok(Self {
             have_leader: led.is_ok(),
-            answering: answering.into_iter().flatten().collect(),
+            have_candidate: votes.contains(&true),
+            answering,
         })
     }
 }
