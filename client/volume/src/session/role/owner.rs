@@ -20,6 +20,7 @@ use crate::tail::replicator::Replicator;
 use parking_lot::Mutex;
 use qsfs_fs::filesystem::{Caller, FsError};
 use qsfs_fs::namespace::{KeepRule, Time, WriterTerm};
+use qsfs_proto::api::{Intent, TailLog, Verdict};
 use qsfs_tail::reader::MayDiscard;
 use qsfs_zstor::id::{DatafileId, Epoch};
 use std::sync::Arc;
@@ -300,6 +301,18 @@ impl Session {
         self.following.follower.lock().await.look(&view).await
     }
 
+    /// Whether this state directory has written the tail, and the only disks of it that may not answer are ones that the
+    /// owner has replaced. Waiting for those would never end.
+    async fn is_own_tail_replaced(&self, log: &TailLog) -> bool {
+        if log.writer != Some(self.terms.client) {
+            return false;
+        }
+        let mut members = self.context.cluster.backends().await.unwrap_or_default();
+        members.retain(|one| log.segments.iter().any(|s| s.members.contains(&one.id)));
+        members.retain(|one| one.verdict != Verdict::Up);
+        !members.is_empty() && members.iter().all(|one| one.intent != Intent::Serve)
+    }
+
     async fn start_pushing(&self, view: &VolumeView) -> Result<(), MountError> {
         let context = &self.context;
         let mount = &self.mount;
@@ -315,7 +328,9 @@ impl Session {
             // The owner has chosen to go back to a safe state, whose tail the agents may have deleted long ago.
             _ if self.rollbacks.has_begun(view.tail.log.epoch) => MayDiscard::NotRequired,
             // Only a person may decide to lose data.
-            options if options.standby => MayDiscard::Nothing,
+            options if options.standby && !self.is_own_tail_replaced(&view.tail.log).await => {
+                MayDiscard::Nothing
+            }
             _ => MayDiscard::NotRequired,
         };
         let log = self
