@@ -55,6 +55,10 @@ impl SegmentFiles {
     }
 
     pub(super) fn create(media: &Arc<dyn Media>, dir: PathBuf) -> Result<Self, ReplicaError> {
+        // The path of a disk that is gone may now be on the system disk, or on its empty replacement.
+        if !dir.parent().is_some_and(|parent| media.exists(parent)) {
+            return Err(ReplicaError::failed("the directory is missing"));
+        }
         media.create_dir_all(&dir).map_err(ReplicaError::failed)?;
         let mut segment = Self::empty(media, dir);
         segment.add_file()?;
