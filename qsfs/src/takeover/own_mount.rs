@@ -118,7 +118,10 @@ async fn make_writer(client: &MetadClient, data: &Path, dir: &Path) -> anyhow::R
             bail!("{problem}");
         }
     }
-    bail!("the former writer may still be pushing, which `qsfs status` shows")
+    bail!(
+        "the former writer may still be pushing, which `qsfs status` shows. A writer that does not follow the main \
+         home, such as a laptop, keeps the volume until you unmount it"
+    )
 }
 
 pub(crate) async fn wait_for_mount(
