@@ -317,3 +317,29 @@ pub(super) fn a_writer_that_finds_only_an_older_copy_keeps_its_cache(owner: &mut
     owner.demand_at(NAS, &mount_point(PHOTOS), newest)?;
     owner.settle()
 }
+
+/// The mount of the laptop was refused for ever, and only a running mount reported its changes.
+pub(super) fn a_laptop_that_may_not_write_again_reports_its_changes(owner: &mut Owner) -> Verdict {
+    owner.writes_on_laptop = true;
+    homes(owner, 2, "")?;
+    owner.destroy(NAS, Disks::System);
+    owner.write(LAPTOP, PHOTOS, 2, 64 * KIB);
+    owner.shut_down(LAPTOP)?;
+    ensure(owner.take_over(MINI, ""), "the second home takes over")?;
+    owner.switch_on(LAPTOP);
+    owner.wait_for_finding(MINI, "DATA_STRANDED")?;
+    owner.settle()
+}
+
+/// The former main home knew nothing of the takeover, and took the photos on the returning disks for waste.
+pub(super) fn the_pushes_of_a_winner_that_was_reinstalled_are_not_passed_over(
+    owner: &mut Owner,
+) -> Verdict {
+    homes(owner, 2, "")?;
+    owner.shut_down(NAS)?;
+    ensure(owner.take_over(MINI, ""), "the second home takes over")?;
+    add_photos(owner, true)?;
+    owner.household.wait(20 * SECOND);
+    owner.destroy(MINI, Disks::System);
+    owner.settle()
+}

@@ -130,8 +130,6 @@ pub(super) fn waiting_data_gets_its_redundancy_back_on_a_new_disk_at_home(
     owner.wait_for_status(NAS, "the failure", |status| {
         status.backends[1].state != BackendState::Up && status.has("BACKEND_DOWN")
     })?;
-    // The new disk is blank, whatever the agent has written before it noticed the failure.
-    owner.break_disk(1);
     owner.expect(NAS, "backend replace 2 /disks/2/qsfs=1GiB --apply", &[])?;
     owner.wait_for_status(NAS, "the redundancy", |status| {
         status.backends[1].shards == 0

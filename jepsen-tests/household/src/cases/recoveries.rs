@@ -2,6 +2,7 @@
 
 use super::steps::read;
 use super::{KIB, NOTED_AFTER, add_photos, homes};
+use crate::household::SECOND;
 use crate::owner::{Disks, NAS, Owner, PHOTOS, Without};
 use crate::violation::{Verdict, ensure};
 use std::fs;
@@ -77,5 +78,16 @@ pub(super) fn a_backup_and_the_data_disks_bring_a_reinstalled_home_back(
     owner.back_up_metadata()?;
     owner.destroy(NAS, Disks::System);
     owner.restore_backup()?;
+    owner.settle()
+}
+
+/// The mount waited for ever for its own tail on the disk that the owner had replaced.
+pub(super) fn an_only_home_writes_again_after_it_has_lost_the_disk_of_its_tail(
+    owner: &mut Owner,
+) -> Verdict {
+    homes(owner, 1, "")?;
+    add_photos(owner, false)?;
+    owner.destroy(NAS, Disks::Data(0));
+    owner.household.wait(20 * SECOND);
     owner.settle()
 }

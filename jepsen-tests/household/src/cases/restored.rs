@@ -379,3 +379,15 @@ pub(super) fn an_old_copy_of_a_disk_does_not_count_for_photos_that_were_deleted_
     let is_older = after_fire(&after).is_some() && after_fire(&after) < after_fire(&before);
     ensure(is_older, "the safe state is from before the deleted photos")
 }
+
+/// Each node took the other for the only voter, and both refused a takeover.
+pub(super) fn an_image_from_before_a_handover_leaves_a_way_out(owner: &mut Owner) -> Verdict {
+    homes(owner, 2, "")?;
+    owner.take_image(MINI);
+    ensure(owner.take_over(MINI, ""), "the lead is handed over")?;
+    owner.household.wait(NOTED_AFTER);
+    restore(owner, MINI, Disks::System);
+    owner.wait_for_finding(NAS, "NO_QUORUM")?;
+    ensure(owner.take_over(NAS, ""), "the first home takes over")?;
+    owner.settle()
+}

@@ -2,7 +2,7 @@
 
 use super::{Owner, PAPERS, UP_MBIT};
 use crate::household::{DAY, HOUR, MINUTE, Name, SECOND};
-use crate::status::{Finding, Status, commands_in};
+use crate::status::{Status, commands_in};
 use crate::violation::{Verdict, Violation};
 use std::time::Duration;
 
@@ -113,7 +113,7 @@ impl Owner {
             .iter()
             .find(|finding| finding.name == "METAD_WENT_BACK")
         {
-            return self.bring_newest_state_back(finding);
+            return self.bring_newest_state_back(&finding.text);
         }
         let Some(&leader) = self
             .servers
@@ -174,12 +174,11 @@ impl Owner {
             && (self.free_volume(PAPERS)? || self.take_advised_policies(status)?))
     }
 
-    fn bring_newest_state_back(&mut self, finding: &Finding) -> Verdict<bool> {
-        let Some(line) = commands_in(&finding.text).next() else {
+    pub(super) fn bring_newest_state_back(&mut self, advice: &str) -> Verdict<bool> {
+        let Some(line) = commands_in(advice).next() else {
             return Ok(false);
         };
-        let place = finding
-            .text
+        let place = advice
             .split_once(line)
             .map_or("", |(_, rest)| rest.split('.').next().unwrap_or(rest));
         let Some(name) = self

@@ -1,10 +1,10 @@
 //! The procedures of the manual for machines, disks and writers that are lost.
 
 use super::{Disks, LAPTOP, NAS, Owner, PHOTOS};
-use crate::household::{MINUTE, Name};
+use crate::household::{MINUTE, Name, SECOND};
 use crate::kernel::ProcessId;
 use crate::status::{BackendState, BackendStatus, Status};
-use crate::violation::{Verdict, Violation};
+use crate::violation::{Verdict, Violation, ensure};
 
 pub(crate) const SPARE_MOUNT_POINT: &str = "/mnt/spare";
 const METAD_DATA: &str = "/var/lib/qsfs/metad";
@@ -24,8 +24,10 @@ impl Owner {
             return self.finish_recovery(name);
         };
         if self.main == name {
-            self.household.must(other, "takeover --apply")?;
-            self.main = other;
+            // A running laptop goes on writing, so the mount of that home does not become writable.
+            let has_worked = self.take_over(other, "")
+                || (self.main == other && self.writers(PHOTOS) == [LAPTOP]);
+            ensure(has_worked, "the other home takes over")?;
         }
         if self
             .household
@@ -43,6 +45,20 @@ impl Owner {
                 if output.contains("the mount did not start") =>
             {
                 Ok(())
+            }
+            // Its disks have shown the main home a takeover that it knew nothing of.
+            Err(Violation::Refused { output, .. }) if output.contains("no quorum") => {
+                let advice = self.wait_for_finding(self.main, "METAD_WENT_BACK")?;
+                let line = self.household.machines[name].services[0].clone();
+                // Under systemd, the agent would still run.
+                self.household
+                    .start(name, "agent serve --data /var/lib/qsfs/agent");
+                self.household.wait(10 * SECOND);
+                ensure(
+                    self.bring_newest_state_back(&advice)?,
+                    "the finding has a command",
+                )?;
+                self.household.set_up(name, &line).map(drop)
             }
             joined => joined,
         }
