@@ -96,7 +96,7 @@ impl ReturningDisk {
         &self.marker.namespace
     }
 
-    /// Tells metad which segments with entries this disk has. Without the system disk, no mount can report their changes.
+    /// Tells metad which segments with entries this disk has. Without the system disk, no mount can report them.
     pub(crate) async fn report_tails(
         &self,
         client: &MetadClient,

@@ -230,8 +230,8 @@ impl<'a> Search<'a> {
         let others = self.metas.keys().filter(is_other);
         let (id, _) = others.max_by_key(|(id, epoch)| (*epoch, *id))?;
         Some(format!(
-            "the volume was written after a takeover or a recovery, which had left changes behind; `qsfs extract --state \
-             journal-{id}` gets those files from the disks"
+            "the volume was written after a takeover or a recovery, which had left changes behind; `qsfs extract \
+             --state journal-{id}` gets those files from the disks"
         ))
     }
 

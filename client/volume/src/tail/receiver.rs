@@ -10,7 +10,9 @@
 //! operation is applied.
 //!
 //! After a break, the former writer may have pushed the datafiles of the tail whole. The next writer has only their
-//! beginning, and gives it new ids. Followers that get a known operation with other ids take these ids. All calls block.
+//! beginning, and gives it new ids. Followers that get a known operation with other ids take these ids.
+//!
+//! All calls block.
 
 use crate::error::MountError;
 use crate::recover::replay::{MetaDatafile, checkpoint_in, visit};

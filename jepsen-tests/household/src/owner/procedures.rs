@@ -260,6 +260,8 @@ impl Owner {
                     .any(|volume| volume.name == PHOTOS && volume.writer.is_none()));
         if is_idle {
             self.shut_down(LAPTOP)?;
+            // A restored image has the kit of its time.
+            self.give_newest_kit(LAPTOP);
             self.switch_on(LAPTOP);
         }
         Ok(is_idle)

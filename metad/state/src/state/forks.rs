@@ -140,7 +140,8 @@ fn stored_places(record: &EncodingRecord) -> impl Iterator<Item = (BackendId, u3
     stored.map(|(shard, index)| (shard.backend, index))
 }
 
-/// Notes that the cluster has just started again from a state that may not be its newest. `volumes` are as they were before.
+/// Notes that the cluster has just started again from a state that may not be its newest. `volumes` are as they
+/// were before.
 pub(super) fn begin<K: Kv>(state: &mut State<K>, volumes: &[Volume]) -> Result<(), KvError> {
     let search = ForkSearch {
         epoch: Epoch(state.restarted_at_s()?),

@@ -67,8 +67,8 @@ impl PushEntry {
     }
 }
 
-/// Returns [`PushEntry::tail`]. A segment that grows may come to need later datafiles, so it is limited to the operation
-/// 0. Only the writer that continues it can find out how much of it fits.
+/// Returns [`PushEntry::tail`]. A segment that grows may come to need later datafiles, so it is limited to the
+/// operation 0. Only the writer that continues it can find out how much of it fits.
 fn first_segments<K: Kv>(state: &State<K>, id: VolumeId) -> Result<Vec<TailSegment>, KvError> {
     let mut ended = Vec::new();
     for mut segment in state.tail(id)?.log.segments.into_iter().take(SEGMENTS_MAX) {

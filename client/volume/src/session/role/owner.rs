@@ -301,8 +301,8 @@ impl Session {
         self.following.follower.lock().await.look(&view).await
     }
 
-    /// Whether this state directory has written the tail, and the only disks of it that may not answer are ones that the
-    /// owner has replaced. Waiting for those would never end.
+    /// Whether this state directory has written the tail, and the only disks of it that may not answer are ones that
+    /// the owner has replaced. Waiting for those would never end.
     async fn is_own_tail_replaced(&self, log: &TailLog) -> bool {
         if log.writer != Some(self.terms.client) {
             return false;

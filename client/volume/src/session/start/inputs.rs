@@ -384,9 +384,9 @@ fn wrote_after_backup(parts: &SessionParts, volume: &Volume, records: &[Encoding
     !saved.is_empty()
 }
 
-/// After a break that may have lost pushes, marks the datafiles that metad has no record of as not pushed, because their
-/// local copies may be the last ones. This must come before recovery, which pushes them again or keeps them aside.
-/// Datafiles that a follower has only fetched stay as they are, and recovery drops them.
+/// After a break that may have lost pushes, marks the datafiles that metad has no record of as not pushed, because
+/// their local copies may be the last ones. This must come before recovery, which pushes them again or keeps them
+/// aside. Datafiles that a follower has only fetched stay as they are, and recovery drops them.
 fn take_back_unknown(
     parts: &mut SessionParts,
     volume: &Volume,
