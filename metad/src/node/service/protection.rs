@@ -74,14 +74,7 @@ fn danger<K: Kv>(state: &State<K>, mutation: &Mutation) -> Result<Option<&'stati
             !allowed && is_retained(*volume)?,
             "keep the kit of that volume from recovering the cluster",
         ),
-        Mutation::FenceClients { names } => {
-            let mut has_node = false;
-            for name in names {
-                let role = state.client(name)?.map(|known| known.role);
-                has_node |= matches!(role, Some(Role::Agent | Role::Metad));
-            }
-            (has_node, "fence a node")
-        }
+        Mutation::FenceClients { names } => (has_node(state, names)?, "fence a node"),
         Mutation::CreateVolume { .. }
         | Mutation::RecoverVolume { .. }
         | Mutation::AlterVolume { .. }
@@ -128,6 +121,17 @@ fn danger<K: Kv>(state: &State<K>, mutation: &Mutation) -> Result<Option<&'stati
         | Mutation::SetStranded { .. } => (false, ""),
     };
     Ok(is_dangerous.then_some(what))
+}
+
+/// Whether one of these certificates is that of an agent or a metadata node.
+fn has_node<K: Kv>(state: &State<K>, names: &[String]) -> Result<bool, KvError> {
+    for name in names {
+        let role = state.client(name)?.map(|known| known.role);
+        if matches!(role, Some(Role::Agent | Role::Metad)) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 fn needs_local_admin(why: &str, what: &str) -> CallError {

@@ -178,15 +178,11 @@ impl Command {
                 | Mutation::AbandonStripes { records, .. },
             ) if records.iter().any(crate::placement::is_on_last_backend) => 7,
             Self::Mutation(Mutation::ControlRepairs(RepairChange::SetAbsence { .. })) => 9,
-            Self::NoteLocations(_) | Self::Mutation(Mutation::SetLocations { .. }) => 16,
             Self::SetTimeBack(_) => 10,
+            Self::NoteLocations(_) | Self::Mutation(Mutation::SetLocations { .. }) => 16,
             Self::AllowLastBackend | Self::Mutation(Mutation::ReportContents { .. }) => 16,
-            Self::BeginTerm { .. }
-            | Self::Mutation(
-                Mutation::RetireKeys { .. }
-                | Mutation::RetainBranch { .. }
-                | Mutation::ReportTails { .. },
-            ) => 16,
+            Self::BeginTerm { .. } | Self::Mutation(Mutation::RetireKeys { .. }) => 16,
+            Self::Mutation(Mutation::RetainBranch { .. } | Mutation::ReportTails { .. }) => 16,
             Self::Mutation(Mutation::AcceptLoss { .. } | Mutation::ReportUnrecorded { .. }) => 15,
             Self::Mutation(Mutation::RecoverVolume { .. } | Mutation::SetOffsiteWithin { .. }) => {
                 15
