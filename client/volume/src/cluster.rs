@@ -211,6 +211,13 @@ pub trait Cluster: Send + Sync + 'static {
         Ok(None)
     }
 
+    /// Returns the epoch at which a takeover has gone back to a safe state, while the newer state is set aside. It is
+    /// kept for programs that were written for 0.10.0.
+    #[doc(hidden)]
+    async fn fallback_epoch(&self, _volume: &VolumeName) -> Result<Option<Epoch>, MetadError> {
+        Ok(None)
+    }
+
     /// Returns the takeovers, rollbacks, restores and recoveries that the volume has been through.
     #[doc(hidden)]
     async fn breaks(&self, volume: VolumeId) -> Result<VolumeBreaks, MetadError> {
@@ -487,6 +494,12 @@ impl Cluster for MetadClient {
     async fn main_location(&self) -> Result<Option<LocationName>, MetadError> {
         let homes = self.monotonic(|client| async move { client.homes().await });
         Ok(homes.await?.main)
+    }
+
+    async fn fallback_epoch(&self, volume: &VolumeName) -> Result<Option<Epoch>, MetadError> {
+        let mut volumes = self.status().await?.volumes.into_iter();
+        let found = volumes.find(|one| one.name == volume.as_str());
+        Ok(found.and_then(|one| Some(Epoch(one.set_aside?.epoch))))
     }
 
     async fn breaks(&self, volume: VolumeId) -> Result<VolumeBreaks, MetadError> {
