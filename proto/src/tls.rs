@@ -8,6 +8,9 @@
 //! A connection uses ChaCha20 if one of its ends has no AES instructions. [`compatible_provider`] and
 //! [`with_cipher_preference`] give the same rule to connections with other programs.
 
+#[cfg(target_arch = "x86_64")]
+pub(crate) mod vaes;
+
 use crate::api::Role;
 use crate::identity::{Identity, IdentityError, LiveIdentity, PeerIdentity, Validity};
 use crate::internal::{AuthorityFacts, Signatures};
@@ -107,6 +110,10 @@ impl CipherPreference {
             CipherSuite::TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305_SHA256,
         ];
         let mut provider = aws_lc_rs::default_provider();
+        #[cfg(target_arch = "x86_64")]
+        if vaes::is_faster() {
+            vaes::use_in(&mut provider);
+        }
         if self == Self::ChaCha20 {
             let suites = &mut provider.cipher_suites;
             suites.sort_by_key(|suite| !CHACHA20.contains(&suite.suite()));

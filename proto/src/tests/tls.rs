@@ -130,6 +130,78 @@ async fn chacha20_is_used_if_either_end_lacks_aes_instructions() {
     }
 }
 
+#[cfg(target_arch = "x86_64")]
+#[test]
+fn records_of_ring_and_of_aws_lc_are_the_same_and_no_changed_one_opens() {
+    use rustls::crypto::cipher::{AeadKey, InboundOpaqueMessage, Iv, OutboundPlainMessage};
+    use rustls::{ContentType, Error};
+    const HEADER_BYTES: usize = 5;
+    let mut faster = aws_lc_rs::default_provider();
+    crate::tls::vaes::use_in(&mut faster);
+    // An `AeadKey` of 16 bytes cannot be made outside of rustls, so the next test covers AES-128.
+    let [own, original] = [faster, aws_lc_rs::default_provider()].map(|provider| {
+        let mut suites = provider.cipher_suites.into_iter();
+        let suite = suites.find(|suite| suite.suite() == CipherSuite::TLS13_AES_256_GCM_SHA384);
+        suite.unwrap().tls13().unwrap()
+    });
+    assert!(!std::ptr::eq(own, original));
+    let (key, iv) = (|| AeadKey::from([7; 32]), || Iv::from([9; 12]));
+    let open = |record: &[u8], sequence| {
+        let mut sealed = record[HEADER_BYTES..].to_vec();
+        let shown = (ContentType::ApplicationData, ProtocolVersion::TLSv1_2);
+        let record = InboundOpaqueMessage::new(shown.0, shown.1, &mut sealed);
+        let opened = own
+            .aead_alg
+            .decrypter(key(), iv())
+            .decrypt(record, sequence);
+        opened.map(|message| (message.typ, message.payload.to_vec()))
+    };
+    for (sequence, bytes) in [(0, 0), (1, 1), (2, 127), (300, 129), (1 << 40, 16 << 10)] {
+        let plain = Vec::from_iter((0..=u8::MAX).cycle().take(bytes));
+        let [record, expected] = [own, original].map(|suite| {
+            let message = OutboundPlainMessage {
+                typ: ContentType::Handshake,
+                version: ProtocolVersion::TLSv1_3,
+                payload: plain.as_slice().into(),
+            };
+            let mut encrypter = suite.aead_alg.encrypter(key(), iv());
+            encrypter.encrypt(message, sequence).unwrap().encode()
+        });
+        assert_eq!(record, expected);
+        assert_eq!(open(&record, sequence), Ok((ContentType::Handshake, plain)));
+        assert_eq!(open(&record, sequence + 1), Err(Error::DecryptError));
+        for at in [HEADER_BYTES, record.len() / 2, record.len() - 1] {
+            let mut changed = record.clone();
+            changed[at] ^= 1;
+            assert_eq!(open(&changed, sequence), Err(Error::DecryptError));
+            assert_eq!(open(&record[..at], sequence), Err(Error::DecryptError));
+        }
+    }
+}
+
+#[cfg(target_arch = "x86_64")]
+#[tokio::test]
+async fn a_client_with_ring_talks_to_a_server_with_aws_lc() {
+    let metad = ca().issue(Role::Metad, "1").unwrap();
+    for suite in [
+        CipherSuite::TLS13_AES_128_GCM_SHA256,
+        CipherSuite::TLS13_AES_256_GCM_SHA384,
+    ] {
+        let mut provider = aws_lc_rs::default_provider();
+        let server = rustls::ServerConfig::builder_with_provider(provider.clone().into())
+            .with_safe_default_protocol_versions()
+            .unwrap()
+            .with_no_client_auth()
+            .with_single_cert(metad.chain().unwrap(), metad.key_der().unwrap())
+            .unwrap();
+        crate::tls::vaes::use_in(&mut provider);
+        provider.cipher_suites.retain(|own| own.suite() == suite);
+        let client = bare_client(&metad, provider, &[&rustls::version::TLS13]);
+        let (_, seen) = shake(server.into(), client, METAD_SERVER_NAME).await;
+        assert_eq!(seen.unwrap().suite, Some(suite));
+    }
+}
+
 #[tokio::test]
 async fn a_classical_group_or_an_older_version_is_refused() {
     let ca = ca();
