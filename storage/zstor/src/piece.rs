@@ -186,6 +186,13 @@ impl PieceHeader {
         self.stripe.piece_key(self.shard, self.piece)
     }
 
+    /// Like [`finish_piece`], for the piece of another shard that has the same payload.
+    pub(crate) fn finish_copy(self, shard: u32, value: &mut [u8]) -> Self {
+        let header = Self { shard, ..self };
+        header.encode_into(value.first_chunk_mut().expect("header room is reserved"));
+        header
+    }
+
     /// Checks that this is piece `(shard, piece)` of `stripe`. A valid piece under a wrong key must not be used.
     pub fn expect(&self, stripe: &Stripe, shard: u32, piece: u32) -> Result<(), PieceError> {
         let wanted = stripe.piece_key(shard, piece);

@@ -343,8 +343,14 @@ impl StripeEncoder {
         is_wanted: &impl Fn(usize) -> bool,
         values: &mut [Vec<u8>],
     ) -> Vec<Option<PieceHeader>> {
+        // With one data shard, all payloads are equal. A payload that differs does not have the hash, and is refused.
+        let are_copies = self.stripe.layout.geometry().data() == 1;
+        let mut first = None::<PieceHeader>;
         let finish = |(shard, value): (u32, &mut Vec<u8>)| {
-            is_wanted(shard as usize).then(|| finish_piece(&self.stripe, shard, row, value))
+            is_wanted(shard as usize).then(|| match first.filter(|_| are_copies) {
+                Some(first) => first.finish_copy(shard, value),
+                None => *first.insert(finish_piece(&self.stripe, shard, row, value)),
+            })
         };
         (0..).zip(values).map(finish).collect()
     }

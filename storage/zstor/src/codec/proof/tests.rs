@@ -78,6 +78,26 @@ proptest! {
 }
 
 #[test]
+fn copies_share_their_hash_and_a_wrong_copy_is_made_again() {
+    let (header, _, object) = object();
+    let stripe = Stripe::of_object(&header, "1+2".parse().unwrap(), 128).unwrap();
+    let encoder = ProvenEncoder::new(stripe, ObjectSum::of(&object));
+    for skipped in [0, 3] {
+        let is_wanted = |shard| shard != skipped;
+        let row = encoder.encoder.fill_row(1, &is_wanted, reader(&object));
+        let mut values = row.unwrap();
+        values[1][PIECE_HEADER_BYTES] ^= 1;
+        let pieces = encoder.prove_row(1, &is_wanted, values).unwrap();
+        let verified = pieces.iter().map(|piece| {
+            let (header, payload) = crate::piece::verify_piece(&piece.value).unwrap();
+            assert_eq!((header, payload), (piece.header, &object[128..256]));
+            header.shard() as usize
+        });
+        assert!(verified.eq((0..3).filter(|shard| is_wanted(*shard))));
+    }
+}
+
+#[test]
 fn a_chunk_that_opens_to_other_bytes_is_refused() {
     let (header, _, object) = object();
     let sum = ObjectSum::of_authentic(&header, &key(), reader(&object), |chunk, _| chunk != 2);
