@@ -377,6 +377,17 @@ impl Datafile {
         self.append_frames(frames, rest_crcs, true)
     }
 
+    /// Like [`Datafile::append_summed`], but through the page cache.
+    #[doc(hidden)]
+    pub fn append_summed_cached(
+        &mut self,
+        frames: &[FrameParts<'_>],
+        rest_crcs: &[u32],
+    ) -> Result<Vec<u64>, DatafileError> {
+        assert_eq!(frames.len(), rest_crcs.len(), "one checksum for each frame");
+        self.append_frames(frames, rest_crcs, false)
+    }
+
     /// Write zeros after the used part of the file. The next small appends then change neither its
     /// length nor its allocated blocks, so that their syncs need not write the filesystem's
     /// journal. Becomes durable with the next sync. An error leaves the file usable.

@@ -6,6 +6,7 @@ use super::header_copies::HeaderCopies;
 use super::index::EntryLocation;
 use super::recent_entries::{CompletedDatafile, RecentEntries};
 use super::spacing::PieceSpacing;
+use super::spacing::WritePath;
 use super::store::{ActiveDatafile, DatafileStore, append_counters, file_header, file_name};
 use qsfs_disk::datafile::{Datafile, DatafileError, FrameParts};
 
@@ -80,7 +81,11 @@ impl DatafileStore {
             .collect();
         let crcs: Vec<u32> = run.iter().map(|entry| entry.value_crc).collect();
         self.fill_ahead(writer, run);
-        let crcs = (!self.pace.is_slow()).then_some(&crcs[..]);
+        let path = match self.pace.is_slow() {
+            true => WritePath::Cached,
+            false => WritePath::Direct,
+        };
+        let crcs = Some((&crcs[..], path));
         let offsets = writer.spacing.append(&mut writer.active, &frames, crcs)?;
         let mut state = self.state.write();
         let file = state.active;

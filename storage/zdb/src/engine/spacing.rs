@@ -25,6 +25,13 @@ fn row_of(frame: &FrameParts<'_>) -> Option<StripeRow> {
     row.starts_with(PIECE_KEY_PREFIX).then_some(row)
 }
 
+/// How large values reach the disk.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum WritePath {
+    Direct,
+    Cached,
+}
+
 /// Appends entries to one datafile, with padding where it is needed.
 #[derive(Debug, Default, Clone)]
 pub(super) struct PieceSpacing {
@@ -40,7 +47,7 @@ impl PieceSpacing {
         &mut self,
         datafile: &mut Datafile,
         frames: &[FrameParts<'_>],
-        crcs: Option<&[u32]>,
+        crcs: Option<(&[u32], WritePath)>,
     ) -> Result<Vec<u64>, DatafileError> {
         let mut after = self.clone();
         let mut end = datafile.len();
@@ -57,10 +64,11 @@ impl PieceSpacing {
                 all_crcs.push(crc32fast::hash(zeros));
             }
             all.push(frames[index]);
-            all_crcs.extend(crcs.map(|crcs| crcs[index]));
+            all_crcs.extend(crcs.map(|(crcs, _)| crcs[index]));
         }
         let offsets = match crcs {
-            Some(_) => datafile.append_summed(&all, &all_crcs)?,
+            Some((_, WritePath::Direct)) => datafile.append_summed(&all, &all_crcs)?,
+            Some((_, WritePath::Cached)) => datafile.append_summed_cached(&all, &all_crcs)?,
             None => datafile.append_batch(&all)?,
         };
         // The datafile may have put gaps before large frames.
