@@ -57,6 +57,9 @@ const HEDGE_BURST_BYTES: f64 = 6.0 * 1024.0 * 1024.0;
 const COUNTED_BYTES_MIN: usize = 64 << 10;
 /// Limit on the bytes of wanted pieces that are requested ahead, for all readers together.
 const AHEAD_BYTES_MAX: u64 = READ_AHEAD_BYTES_MAX + (8 << 20);
+/// The read-ahead of one reader ends at this many parts of pieces. Each costs a seek, which is wasted if the reader
+/// stops before it.
+pub(super) const AHEAD_PARTS_MAX: usize = 128;
 
 /// A row of a stripe, with the start and end of the part if the row does not have whole pieces.
 type RowId = (DatafileId, Salt, Option<(usize, usize)>, u32);
@@ -505,11 +508,17 @@ fn order_wants(rows: &mut [&mut Row], now: Instant) -> Vec<(usize, usize)> {
     order.sort_unstable();
     let mut active = Vec::with_capacity(order.len());
     let mut ahead_bytes = 0;
-    for ((_, is_reader, _), row_index, want_index) in order {
+    let mut parts_by_reader = BTreeMap::new();
+    for (_, row_index, want_index) in order {
         let queued = &mut rows[row_index].wants[want_index];
-        if is_reader {
-            ahead_bytes += counted_bytes(queued.want.piece_bytes()) as u64;
-            queued.active = ahead_bytes <= AHEAD_BYTES_MAX;
+        if let Need::Reader { position, .. } = &queued.want.need {
+            let parts = parts_by_reader.entry(position.as_ptr()).or_insert(0);
+            *parts += usize::from(queued.want.part.is_some());
+            let is_near = *parts <= AHEAD_PARTS_MAX;
+            if is_near {
+                ahead_bytes += counted_bytes(queued.want.piece_bytes()) as u64;
+            }
+            queued.active = is_near && ahead_bytes <= AHEAD_BYTES_MAX;
         }
         active.extend(queued.active.then_some((row_index, want_index)));
     }

@@ -371,6 +371,32 @@ async fn scattered_blocks_fetch_their_groups_only_if_all_of_them_fit_into_memory
 }
 
 #[tokio::test]
+async fn a_reader_that_stops_in_a_scattered_image_wastes_few_seeks() {
+    use super::schedule::AHEAD_PARTS_MAX;
+    const BLOCK: u64 = 16 << 10;
+    const GROUPS: u64 = 36;
+    let cluster = FakeCluster::new("4+2", 0, 2);
+    store(&cluster, usize::try_from(GROUPS).unwrap() << 20);
+    let sent = Arc::new(AtomicU64::new(0));
+    let fetcher = fetcher(&cluster, Counting(cluster.clone(), Arc::clone(&sent))).await;
+    let block = |number: u64| FileExtent {
+        start: number * BLOCK,
+        datafile: ID,
+        offset: ((number % GROUPS) << 20) + number / GROUPS * 2 * u64::from(DATA_CHUNK_BYTES),
+        bytes: BLOCK,
+    };
+    let blocks = Vec::from_iter((0..7 * GROUPS).map(block));
+    let reader = Arc::new(ReaderPosition::new(0, Instant::now()));
+    fetcher.prefetch_in_file(&reader, &blocks, 1 << 30);
+    let chunks = || sent.load(Ordering::Relaxed) / u64::from(DATA_CHUNK_BYTES);
+    // A chunk that lies in two pieces counts twice.
+    let fewest = AHEAD_PARTS_MAX as u64 * 3 / 4;
+    let has_ended = async || chunks() >= fewest && !fetcher.pieces.schedule.lock().is_busy();
+    until("the read-ahead ends", has_ended).await;
+    assert!(chunks() < AHEAD_PARTS_MAX as u64 * 3 / 2, "{}", chunks());
+}
+
+#[tokio::test]
 async fn small_reads_in_order_go_over_to_whole_pieces() {
     let cluster = FakeCluster::new("4+2", 0, 2);
     let (plain, _) = store(&cluster, 8 << 20);
