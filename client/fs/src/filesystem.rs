@@ -372,7 +372,7 @@ impl FileSystem {
 
     /// Points files to data that compaction has copied.
     pub fn relocate(&self, relocation: Relocation, now: Time) -> Result<(), FsError> {
-        self.execute(now, |_| {
+        self.execute_after_cut(now, |_| {
             Ok(Action::Relocate {
                 copies: relocation.copies,
                 sources: relocation.sources,
@@ -388,7 +388,7 @@ impl FileSystem {
         if self.is_restoring() || !self.namespace.can_join(range)? {
             return Ok(());
         }
-        self.execute(now, |_| Ok(Action::JoinExtents { range }))
+        self.execute_after_cut(now, |_| Ok(Action::JoinExtents { range }))
     }
 
     /// Waits until the journal refers to all data that was stored before the call. Returns false if that takes longer
@@ -443,6 +443,16 @@ impl FileSystem {
             },
             |record| self.store.append_journal(record).map_err(FsError::from),
         )
+    }
+
+    /// Like [`Self::execute`], for a routine job that cannot run beside a long cut. Programs do not wait with it.
+    fn execute_after_cut(
+        &self,
+        now: Time,
+        plan: impl FnOnce(&PlanContext<'_, '_>) -> Result<Action, FsError>,
+    ) -> Result<(), FsError> {
+        self.namespace.finish_cut();
+        self.execute(now, plan)
     }
 
     /// Frees the remaining extents of a large file that lost its last name. A failure is only logged: the removal of

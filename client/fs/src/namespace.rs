@@ -6,7 +6,7 @@
 //! ```
 //!
 //! The rows are a cache of the journal. Every change is an [`Operation`]; operations are numbered without gaps, and
-//! only `apply` changes rows, both in normal operation and in recovery.
+//! only `apply` changes rows, both in normal operation and in recovery. It leaves the rest of a long cut to steps.
 //!
 //! Invariants: the journal is written before rows become visible; the rows always match
 //! [`Namespace::applied_sequence`]; replaying a record twice has no effect.
@@ -22,6 +22,7 @@ pub(crate) mod extents;
 pub(crate) mod feed;
 pub(crate) mod fragments;
 mod history;
+mod long_cuts;
 mod losses;
 mod members;
 mod observer;
@@ -45,6 +46,8 @@ pub use changes::{CHANGES_MAX, Change};
 pub use checkpoint::{BATCH_BYTES_MAX, DumpCheck, LoadCheck, Loader, RowDump};
 pub use edits::Edits;
 pub use extents::{EXTENT_BYTES_MAX, FileExtent};
+#[cfg(test)]
+pub(crate) use long_cuts::TESTED_STEP_EXTENTS;
 pub use losses::Losses;
 pub use members::{CallId, MemberRecord, MemberRole, MountId};
 pub use observer::OperationListener;
@@ -60,9 +63,9 @@ pub use references::{LiveBytes, Owner};
 pub use rows::RowError;
 pub(crate) use snapshots::DatedInode;
 pub use snapshots::{SnapshotInfo, sizes::SnapshotSize};
-#[cfg(test)]
-pub(crate) use table::ROWS_PASSED;
 pub use table::TableError;
+#[cfg(test)]
+pub(crate) use table::{LARGEST_COMMIT_ROWS, ROWS_PASSED};
 pub use terms::WriterTerm;
 
 use crate::store_api::DataExtent;
@@ -276,6 +279,7 @@ const EMPTY_META: MetaRow = MetaRow {
         sequence: 0,
     },
     quotas: false,
+    pending_cut: None,
 };
 
 impl Namespace {
@@ -425,13 +429,10 @@ impl Namespace {
             });
         }
         self.table.check()?;
-        let mut draft = Draft::new(self.table.view());
-        let mut next = *meta;
-        apply::apply(&mut draft, &mut next, &operation).map_err(|source| {
-            NamespaceError::Replay {
-                sequence: operation.sequence,
-                source,
-            }
+        let applied = self.apply_beside_cut(Draft::new(self.table.view()), &mut meta, &operation);
+        let (draft, next) = applied.map_err(|source| NamespaceError::Replay {
+            sequence: operation.sequence,
+            source,
         })?;
         let changes = draft.finish();
         self.observed(ReplayStep::Operation(&operation), || {
@@ -442,8 +443,13 @@ impl Namespace {
             self.table.commit(changes);
             Ok(())
         })?;
+        let has_begun_cut = next.pending_cut != meta.pending_cut;
         *meta = next;
         self.publish(&meta);
+        drop(meta);
+        if has_begun_cut {
+            self.finish_cut();
+        }
         Ok(Replayed::Applied)
     }
 
@@ -457,7 +463,7 @@ impl Namespace {
     ) -> Result<(), E> {
         let mut meta = self.writer.lock();
         self.table.check().map_err(ApplyError::from)?;
-        let mut draft = Draft::new(self.table.view());
+        let draft = Draft::new(self.table.view());
         let ActionGroup { action, also } =
             plan(&PlanContext::new(&draft, Ino(meta.next_ino), now))?.into();
         let operation = Operation {
@@ -466,8 +472,7 @@ impl Namespace {
             action,
             also,
         };
-        let mut next = *meta;
-        apply::apply(&mut draft, &mut next, &operation)?;
+        let (draft, next) = self.apply_beside_cut(draft, &mut meta, &operation)?;
         // Limits are checked only here, not during replay, because the journal holds only accepted operations. A
         // restore may always bring back what a snapshot had, and a queued operation was accepted before the quota.
         if next.quotas
@@ -485,9 +490,14 @@ impl Namespace {
         self.note_in_feed(&operation);
         self.note_losses(&operation, &changes);
         self.table.commit(changes);
+        let has_begun_cut = next.pending_cut != meta.pending_cut;
         *meta = next;
         self.publish(&meta);
         self.observe_forwarded(&operation);
+        drop(meta);
+        if has_begun_cut {
+            self.finish_cut();
+        }
         Ok(())
     }
 
@@ -499,7 +509,7 @@ impl Namespace {
 
     /// Returns a consistent dump of all rows. Operations continue in the meantime.
     pub fn dump(&self) -> Result<RowDump, NamespaceError> {
-        let meta = self.writer.lock();
+        let meta = self.lock_without_cut()?;
         self.table.flush()?;
         self.table.drop_former_values();
         Ok(RowDump::new(&meta, &self.table))
@@ -508,7 +518,7 @@ impl Namespace {
     /// Begins to load a checkpoint. Until the load is finished, readers see the former state, and no operation may be
     /// applied.
     pub fn load(&self) -> Result<Loader<'_>, NamespaceError> {
-        let _meta = self.writer.lock();
+        let _meta = self.lock_without_cut()?;
         Ok(Loader::new(self, self.table.replacement()?))
     }
 

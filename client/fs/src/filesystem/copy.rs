@@ -3,8 +3,8 @@
 use super::{Caller, FileSystem, FsError};
 use crate::namespace::{Action, Ino};
 
-/// Maximum number of extents that one operation copies, because each extent changes a row. The kernel requests the rest
-/// separately.
+/// Maximum number of extents that one operation copies, and of those that it replaces, because each extent changes a
+/// row. The kernel requests the rest separately.
 const SHARE_EXTENTS_MAX: usize = 8192;
 
 impl FileSystem {
@@ -33,7 +33,8 @@ impl FileSystem {
             }
             let end = from_offset.saturating_add(bytes).min(source.size);
             let end = plan.extents_end(from, from_offset, end, SHARE_EXTENTS_MAX)?;
-            copied = end.saturating_sub(from_offset);
+            let to_end = to_offset.saturating_add(end.saturating_sub(from_offset));
+            copied = plan.extents_end(to, to_offset, to_end, SHARE_EXTENTS_MAX)? - to_offset;
             if copied == 0 {
                 return Err(FsError::NoDataThere);
             }

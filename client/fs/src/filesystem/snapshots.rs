@@ -40,7 +40,7 @@ impl FileSystem {
         now: Time,
     ) -> Result<SnapshotInfo, FsError> {
         check_name(name)?;
-        self.execute(now, |_| {
+        self.execute_after_cut(now, |_| {
             Ok(Action::CreateSnapshot {
                 name: name.to_vec(),
                 scheduled,
@@ -65,13 +65,13 @@ impl FileSystem {
     /// Removes a snapshot. [`Self::prune_snapshots`] removes its rows.
     pub fn remove_snapshot(&self, name: &[u8], now: Time) -> Result<(), FsError> {
         let number = self.snapshot(name)?.number;
-        self.execute(now, |_| Ok(Action::RemoveSnapshot { number }))
+        self.execute_after_cut(now, |_| Ok(Action::RemoveSnapshot { number }))
     }
 
     /// Removes a snapshot, unless it has a hold or a program of this machine is reading it. Returns whether the
     /// snapshot was removed.
     pub fn remove_unused_snapshot(&self, number: u64, now: Time) -> Result<bool, FsError> {
-        let removed = self.execute(now, |_| {
+        let removed = self.execute_after_cut(now, |_| {
             match self.snapshots_being_read().contains(&number) {
                 true => Err(FsError::NotFound),
                 false => Ok(Action::RemoveSnapshot { number }),
@@ -150,7 +150,7 @@ impl FileSystem {
                 if cancelled() {
                     return Ok(());
                 }
-                self.execute(now, |_| Ok(Action::PruneSnapshot { number }))?;
+                self.execute_after_cut(now, |_| Ok(Action::PruneSnapshot { number }))?;
             }
         }
         Ok(())

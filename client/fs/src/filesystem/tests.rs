@@ -5,6 +5,7 @@
 mod following;
 mod holes;
 mod joins;
+mod long_cuts;
 mod losses;
 mod lost;
 mod model;

@@ -152,6 +152,8 @@ pub(super) struct Application<'a, 'd> {
     time: Time,
     sequence: u64,
     cookies: u64,
+    /// The actions that follow the running one.
+    later: &'d [Action],
 }
 
 /// Applies the operation to the draft (the uncommitted changes of rows) and updates the meta row. After an error the
@@ -169,8 +171,10 @@ pub(super) fn apply(draft: &mut Draft<'_>, meta: &mut MetaRow, operation: &Opera
         time: operation.time,
         sequence: operation.sequence,
         cookies: 0,
+        later: &[],
     };
-    for action in operation.actions() {
+    for (index, action) in operation.actions().enumerate() {
+        application.later = &operation.also[index..];
         application.run(action)?;
     }
     if meta.quotas {

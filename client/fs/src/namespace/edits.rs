@@ -93,12 +93,17 @@ impl Namespace {
 
     /// Notes the rows that an operation is about to commit. The caller holds the lock of the operations.
     pub(super) fn note_edits(&self, operation: &Operation, changes: &Layer) {
-        let mut edits = self.edit_log.edits.lock();
-        let Some(edits) = edits.as_mut() else { return };
         let moves_data = matches!(
             operation.action,
             Action::Relocate { .. } | Action::MarkLost { .. }
         );
+        self.note_edited_rows(changes, moves_data);
+    }
+
+    /// Like [`Self::note_edits`], also for rows of no operation.
+    pub(super) fn note_edited_rows(&self, changes: &Layer, moves_data: bool) {
+        let mut edits = self.edit_log.edits.lock();
+        let Some(edits) = edits.as_mut() else { return };
         if self.shows_snapshot() {
             // The rows describe the present state, which this namespace does not show.
             edits.incomplete |= moves_data;

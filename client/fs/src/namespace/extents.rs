@@ -367,11 +367,22 @@ pub(super) fn drain(
         return Ok(true);
     }
     inode.tail = None;
+    let found = overlapping(draft, ino, 0, inode.size, limit)?;
+    remove(draft, ino, inode, &found)?;
+    Ok(inode.allocated == 0)
+}
+
+/// Frees whole extents of a file.
+pub(super) fn remove(
+    draft: &mut Draft<'_>,
+    ino: Ino,
+    inode: &mut Inode,
+    extents: &[FileExtent],
+) -> Result<(), ApplyError> {
     let mut freed = BTreeMap::<DatafileId, u64>::new();
-    for extent in overlapping(draft, ino, 0, inode.size, limit)? {
+    for extent in extents {
         *freed.entry(extent.datafile).or_default() += extent.bytes;
         draft.delete(extent_key(ino, extent.start));
     }
-    release(draft, inode, &freed)?;
-    Ok(inode.allocated == 0)
+    release(draft, inode, &freed)
 }

@@ -139,6 +139,17 @@ impl Namespace {
             _ => {}
         }
         let is_share = matches!(operation.action, Action::Share { .. });
+        self.count_rows(counted, changes, is_share);
+    }
+
+    /// Like [`Self::note_losses`], for a step of a long cut.
+    pub(super) fn note_freed_rows(&self, changes: &Layer) {
+        if let Some(counted) = self.loss_log.0.lock().as_mut() {
+            self.count_rows(counted, changes, false);
+        }
+    }
+
+    fn count_rows(&self, counted: &mut CountedLosses, changes: &Layer, is_share: bool) {
         // The operation is in the journal already, so it cannot fail any more.
         if let Err(error) = counted.add_rows(&self.table.view(), changes, is_share) {
             tracing::warn!(%error, "what an operation has overwritten or removed cannot be counted");

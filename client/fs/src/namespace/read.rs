@@ -1,6 +1,7 @@
 //! Reads files, directories and datafiles of a namespace.
 
-use super::extents::{self, FileExtent};
+use super::extents::FileExtent;
+use super::long_cuts::visible_extents;
 use super::references::live_datafiles;
 use super::rows::{
     self, CookieEntry, Dirent, Inode, cookie_key, dirent_key, held_key, inode_key, live_key,
@@ -150,13 +151,8 @@ impl Namespace {
         end: u64,
         limit: usize,
     ) -> Result<Vec<FileExtent>, NamespaceError> {
-        Ok(extents::overlapping(
-            &self.view_at(ino)?,
-            ino.today(),
-            start,
-            end,
-            limit,
-        )?)
+        let view = self.view_at(ino)?;
+        Ok(visible_extents(&view, ino.today(), (start, end), limit)?)
     }
 
     /// All extents of a file, in order.
@@ -183,7 +179,7 @@ impl Namespace {
         if inode.allocated == 0 || start >= inode.size {
             return Ok(Some((inode.size, Vec::new())));
         }
-        let extents = extents::overlapping(&view, ino, start, end.min(inode.size), usize::MAX)?;
+        let extents = visible_extents(&view, ino, (start, end.min(inode.size)), usize::MAX)?;
         Ok(Some((inode.size, extents)))
     }
 

@@ -83,7 +83,7 @@ impl Namespace {
 
     /// All rows as they are now, for long scans. Operations continue in the meantime.
     pub(super) fn frozen_rows(&self) -> Result<FrozenRows, NamespaceError> {
-        let _meta = self.writer.lock();
+        let _meta = self.lock_without_cut()?;
         self.table.flush()?;
         Ok(self.table.frozen_rows()?)
     }

@@ -141,7 +141,7 @@ impl Namespace {
         for record in records {
             files.extend(Operation::decode(record)?.files_with_new_extents());
         }
-        let _meta = self.writer.lock();
+        let _meta = self.lock_without_cut()?;
         self.table.check()?;
         let mut draft = Draft::new(self.table.view());
         for of_snapshots in [false, true] {

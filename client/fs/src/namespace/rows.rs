@@ -15,7 +15,7 @@
 //! o <ino:8>                 orphan: an inode without a name, which may be open
 //! k                         which snapshots are made and kept by the schedule
 //! l <datafile:8>            live bytes of a data datafile
-//! m                         applied sequence, next inode number, number of inodes, clock
+//! m                         applied sequence, next inode number, number of inodes, clock, pending cut
 //! n                         number of the newest snapshot
 //! n <snapshot:8>            snapshot
 //! h <key> 0 <snapshot:8>    row that this snapshot needs and that has changed since (`history.rs`)
@@ -261,15 +261,41 @@ pub(super) struct MetaRow {
     /// Whether there may be quotas of directories.
     #[serde(skip)]
     pub(super) quotas: bool,
+    #[serde(skip)]
+    pub(super) pending_cut: Option<PendingCut>,
 }
+
+/// A range of a file whose extents an operation has removed, and whose rows are not deleted yet (`long_cuts.rs`).
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct PendingCut {
+    pub(super) ino: Ino,
+    pub(super) start: u64,
+    pub(super) end: u64,
+}
+
+/// The version byte of a meta row with a pending cut. No checkpoint has such a row. An older program would show the
+/// extents of the cut, so it must not decode the row, and then rebuilds its namespace.
+const VERSION_WITH_CUT: u8 = u8::MAX;
 
 impl MetaRow {
     pub(super) fn encode(&self) -> Slice {
-        encode_as(self, self.format)
+        match self.pending_cut {
+            None => encode_as(self, self.format),
+            Some(cut) => encode_as(&(self, self.format, cut), VERSION_WITH_CUT),
+        }
     }
 
     pub(super) fn decode(value: &[u8]) -> Result<Self, RowError> {
         match value.split_last() {
+            Some((&VERSION_WITH_CUT, body)) => {
+                let (meta, format, cut): (Self, u8, PendingCut) = postcard::from_bytes(body)
+                    .map_err(|error| undecodable(META_KEY, error.to_string()))?;
+                Ok(Self {
+                    format,
+                    pending_cut: Some(cut),
+                    ..meta
+                })
+            }
             Some((&format, body)) if (FORMAT_FIRST..=RECORD_VERSION).contains(&format) => {
                 let meta: Self = postcard::from_bytes(body)
                     .map_err(|error| undecodable(META_KEY, error.to_string()))?;

@@ -98,6 +98,12 @@ impl TableError {
     }
 }
 
+#[cfg(test)]
+thread_local! {
+    /// The most rows that this thread has committed at once.
+    pub(crate) static LARGEST_COMMIT_ROWS: std::cell::Cell<usize> = const { std::cell::Cell::new(0) };
+}
+
 /// Changed rows; `None` deletes a row.
 pub(super) type Layer = BTreeMap<Vec<u8>, Option<Slice>>;
 
@@ -242,6 +248,8 @@ impl NamespaceTable {
     /// Makes changes visible atomically. There must be only one writer. This cannot fail: problems with fjall are
     /// reported by the next [`NamespaceTable::check`].
     pub(super) fn commit(&self, changes: Layer) {
+        #[cfg(test)]
+        LARGEST_COMMIT_ROWS.set(LARGEST_COMMIT_ROWS.get().max(changes.len()));
         let mut layers = self.shared.layers.write();
         let live_bytes = layers.sum_after(LIVE_KEYS, &changes, self.live_bytes());
         self.shared.live_bytes.store(live_bytes, Ordering::Release);

@@ -1,14 +1,34 @@
 //! Applies changes of contents: writes, sizes, holes and shared ranges.
 
 use super::{Application, ApplyError, FILE_BYTES_MAX, Outcome};
-use crate::namespace::extents;
 use crate::namespace::operation::{Action, Ino};
 use crate::namespace::rows::{Inode, inode_key};
 use crate::namespace::snapshots::rows_at;
 use crate::namespace::table::ReadRows;
+use crate::namespace::{extents, long_cuts};
 use crate::store_api::DataExtent;
 
 impl Application<'_, '_> {
+    /// Turns `start..end` into a hole. Many extents are left to steps, unless the rest of the operation may meet them.
+    fn cut(&mut self, ino: Ino, inode: &mut Inode, start: u64, end: u64) -> Outcome {
+        let may_meet = |action: &Action| {
+            !long_cuts::spares_extents_of(ino, action)
+                || matches!(
+                    action,
+                    Action::Unlink { .. }
+                        | Action::Rename { .. }
+                        | Action::Punch { .. }
+                        | Action::SetAttr { size: Some(_), .. }
+                )
+        };
+        if self.later.iter().any(may_meet) {
+            return extents::cut(self.draft, ino, inode, start, end);
+        }
+        let begun = long_cuts::begin(self.draft, ino, inode, (start, end))?;
+        self.meta.pending_cut = begun.or(self.meta.pending_cut);
+        Ok(())
+    }
+
     pub(super) fn resize(&mut self, ino: Ino, inode: &mut Inode, size: u64) -> Outcome {
         if inode.is_dir() {
             return Err(ApplyError::IsDirectory);
@@ -19,7 +39,7 @@ impl Application<'_, '_> {
         if size > FILE_BYTES_MAX {
             return Err(ApplyError::TooBig);
         }
-        extents::cut(self.draft, ino, inode, size, u64::MAX)?;
+        self.cut(ino, inode, size, u64::MAX)?;
         inode.size = size;
         Ok(())
     }
@@ -71,7 +91,7 @@ impl Application<'_, '_> {
             .checked_add(bytes)
             .filter(|end| (*end).max(extend_to) <= FILE_BYTES_MAX)
             .ok_or(ApplyError::TooBig)?;
-        extents::cut(self.draft, ino, &mut inode, offset, end)?;
+        self.cut(ino, &mut inode, offset, end)?;
         inode.size = inode.size.max(extend_to);
         if clear_privileges {
             self.clear_privileges(ino, &mut inode)?;
