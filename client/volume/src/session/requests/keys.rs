@@ -39,6 +39,8 @@ const RETRY_PAUSES: Backoff = Backoff::new(Duration::from_secs(5), Duration::fro
 const STALL_MAX: Duration = Duration::from_secs(1_800);
 /// If more headers than this cannot be read although no loss is known, the backends are probably away.
 const UNREAD_HEADERS_MAX: usize = 8;
+/// So many datafiles are looked up at once to see whether they are re-encrypted.
+const LOOKUP_DATAFILES: usize = 256;
 
 fn wrong_key(volume: &Volume, reason: impl ToString) -> MountError {
     MountError::WrongKey {
@@ -165,6 +167,36 @@ pub(in crate::session) fn send_label_secret(
     tokio::spawn(cancelled.clone().run_until_cancelled_owned(sending));
 }
 
+/// Whether re-encryption waits for this datafile. A checkpoint replaces even a journal that is lost.
+fn is_awaited(record: &EncodingRecord, lost: &BTreeSet<DatafileId>) -> bool {
+    record.stream == Stream::Meta || !lost.contains(&record.datafile)
+}
+
+/// How far a list of datafiles is looked up.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Lookup {
+    All,
+    /// Up to the first batch of which none is released.
+    WhileReleased,
+}
+
+/// Returns datafiles of this list that have no record. `present` returns those of a batch that have one.
+async fn find_released<F: Future<Output = Result<BTreeSet<DatafileId>, MetadError>>>(
+    datafiles: &[DatafileId],
+    reach: Lookup,
+    present: impl Fn(Vec<DatafileId>) -> F,
+) -> Result<BTreeSet<DatafileId>, MetadError> {
+    let mut released = BTreeSet::new();
+    for batch in datafiles.chunks(LOOKUP_DATAFILES) {
+        let (present, before) = (present(batch.to_vec()).await?, released.len());
+        released.extend(batch.iter().filter(|id| !present.contains(id)));
+        if reach == Lookup::WhileReleased && released.len() == before {
+            break;
+        }
+    }
+    Ok(released)
+}
+
 impl Session {
     /// Encrypts with the key of this kit from now on. That key must be the present key or a rotation of it.
     pub async fn use_kit(&self, path: &Path) -> Result<(), MountError> {
@@ -253,11 +285,7 @@ impl Session {
             self.mount.checkpoint_wanted.store(true, Ordering::Release);
         }
         let mut deadline = Instant::now() + STALL_MAX;
-        // A checkpoint replaces even a journal that is lost.
-        while left
-            .iter()
-            .any(|record| record.stream == Stream::Meta || !lost.contains(&record.datafile))
-        {
+        while left.iter().any(|record| is_awaited(record, &lost)) {
             progress(Progress {
                 done_bytes: total_bytes - bytes(&left),
                 total_bytes,
@@ -275,15 +303,16 @@ impl Session {
             push().await?;
             deadline += pushing.elapsed();
             tokio::time::sleep(LOOK_EVERY).await;
-            let present: BTreeSet<DatafileId> = self
-                .records()
-                .await?
-                .iter()
-                .map(|record| record.datafile)
-                .collect();
             lost = self.lost_datafiles().await?;
             let before = left.len();
-            left.retain(|record| present.contains(&record.datafile));
+            // Compaction rewrites the datafiles in the order of their ids, but leaves out some for a while.
+            let reach = match Instant::now() > deadline {
+                true => Lookup::All,
+                false => Lookup::WhileReleased,
+            };
+            let awaited = left.iter().filter(|record| is_awaited(record, &lost));
+            let awaited = Vec::from_iter(awaited.map(|record| record.datafile));
+            self.drop_released(&mut left, &awaited, reach).await?;
             if left.len() < before {
                 deadline = Instant::now() + STALL_MAX;
             } else if Instant::now() > deadline {
@@ -292,6 +321,9 @@ impl Session {
                 )));
             }
         }
+        let unreadable = Vec::from_iter(left.iter().map(|record| record.datafile));
+        self.drop_released(&mut left, &unreadable, Lookup::All)
+            .await?;
         if !left.is_empty() {
             return Err(MountError::Reencrypt(format!(
                 "all other data has the newest key, but {} unreadable datafiles were left out. `qsfs fsck {}` names \
@@ -313,6 +345,23 @@ impl Session {
             self.retire_keys(former_keys).await?;
         }
         Ok(total_bytes)
+    }
+
+    /// Removes the records of those `candidates` that metad has released.
+    async fn drop_released(
+        &self,
+        records: &mut Vec<EncodingRecord>,
+        candidates: &[DatafileId],
+        reach: Lookup,
+    ) -> Result<(), MountError> {
+        let present = |ids: Vec<DatafileId>| async move {
+            let found = self.context.cluster.records(self.volume.id, &ids).await?;
+            Ok(found.iter().map(|record| record.datafile).collect())
+        };
+        let released = find_released(candidates, reach, present).await;
+        let released = released.map_err(MountError::metad("look up the volume's records"))?;
+        records.retain(|record| !released.contains(&record.datafile));
+        Ok(())
     }
 
     async fn lost_datafiles(&self) -> Result<BTreeSet<DatafileId>, MountError> {
@@ -355,5 +404,34 @@ impl Session {
             }
         }
         Ok(found)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::cell::Cell;
+
+    /// Returns how many datafiles are found released and looked up, if the first 300 and the last one are released.
+    async fn look_up(datafiles: u64, reach: Lookup) -> Result<(usize, usize), MetadError> {
+        let asked = Cell::new(0);
+        let present = |ids: Vec<DatafileId>| {
+            asked.set(asked.get() + ids.len());
+            let kept = |id: &DatafileId| (300..datafiles - 1).contains(&id.0);
+            std::future::ready(Ok(ids.into_iter().filter(kept).collect()))
+        };
+        let ids = Vec::from_iter((0..datafiles).map(DatafileId));
+        let released = find_released(&ids, reach, present).await?;
+        Ok((released.len(), asked.get()))
+    }
+
+    #[tokio::test]
+    async fn a_round_looks_up_as_many_datafiles_in_any_volume() -> Result<(), MetadError> {
+        for datafiles in [1_000, 10_000] {
+            let found = look_up(datafiles, Lookup::WhileReleased).await?;
+            assert_eq!(found, (300, 3 * LOOKUP_DATAFILES));
+        }
+        assert_eq!(look_up(1_000, Lookup::All).await?, (301, 1_000));
+        Ok(())
     }
 }
