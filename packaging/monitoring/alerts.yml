@@ -60,7 +60,7 @@ groups:
         annotations:
           summary: "A disk of {{ $labels.instance }} has errors; see the log of the agent"
       - alert: QsfsScrubOverdue
-        expr: time() - qsfs_backend_scrub_timestamp_seconds > 14 * 86400 and qsfs_backend_healthy == 1
+        expr: time() - qsfs_backend_scrub_timestamp_seconds > 37 * 86400 and qsfs_backend_healthy == 1
         for: 7d
         labels: { severity: warning }
         annotations:

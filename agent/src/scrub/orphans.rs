@@ -8,7 +8,7 @@
 //! - That record, if there is one, has `k` intact shards. Otherwise it may be wrong, and this the last copy.
 //! - metad has no tombstone for it. A shard with a tombstone may be needed, and metad orders its deletion.
 //! - It was written longer ago than the grace period. Shards that are being pushed have no record yet.
-//! - An earlier scrub found it to be an orphan, longer ago than the grace period. A released datafile keeps its pieces
+//! - An earlier sweep found it to be an orphan, longer ago than the grace period. A released datafile keeps its pieces
 //!   for some time.
 //!
 //! For a month after a cluster was restored, the caller deletes no orphans: a client that was offline may still commit

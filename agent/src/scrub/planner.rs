@@ -14,6 +14,7 @@
 //! - All shards up to the cursor were verified. The cursor is saved, so that a scrub continues after a restart.
 //! - When metad or the backend does not answer, the scrub pauses. It does not end, and no damage is reported.
 //! - An order during a scrub restarts it, so that everything is read after the order.
+//! - Only a second sweep deletes an orphan. If a scrub has found any, that sweep does not wait for the next scrub.
 
 use qsfs_proto::api::{ClusterSettings, ShardReport};
 use qsfs_proto::backoff::Backoff;
@@ -28,6 +29,8 @@ use std::time::Duration;
 pub const RETRY_MS_MIN: u64 = 500;
 /// Longest such pause in ms.
 pub const RETRY_MS_MAX: u64 = 60_000;
+/// The second sweep is due after this part of the interval: a week by default.
+const SECOND_SWEEP_PART: u64 = 4;
 
 /// Progress of a scrub, as saved in a file.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -154,6 +157,10 @@ pub struct ScrubPlanner {
     stepped_ms: u64,
     retry: Backoff,
     found: u64,
+    /// Whether the last scrub has had its second sweep. After a restart, that is repeated while orphans are left.
+    has_swept_again: bool,
+    /// By how much routine jobs are put off now. The interval includes that.
+    put_off_ms: u64,
 }
 
 impl ScrubPlanner {
@@ -176,7 +183,14 @@ impl ScrubPlanner {
                 Duration::from_millis(RETRY_MS_MAX),
             ),
             found: 0,
+            has_swept_again: false,
+            put_off_ms: 0,
         }
+    }
+
+    /// Notes by how much routine jobs are put off now.
+    pub(crate) const fn put_off_by(&mut self, put_off_ms: u64) {
+        self.put_off_ms = put_off_ms;
     }
 
     /// Progress of the scrub, to be saved or shown.
@@ -285,8 +299,12 @@ impl ScrubPlanner {
         self.doing = Activity::Nothing;
         self.retry.reset();
         self.at_end = false;
+        self.has_swept_again = !self.cursor.touring;
         self.cursor = ScrubCursor {
-            last_scrub_ms: now_ms,
+            last_scrub_ms: match self.cursor.touring {
+                true => now_ms,
+                false => self.cursor.last_scrub_ms,
+            },
             since_ms: self.cursor.since_ms,
             orphaned_bytes,
             ..ScrubCursor::default()
@@ -305,7 +323,13 @@ impl ScrubPlanner {
             self.start(now_ms, actions);
         }
         if !self.cursor.touring {
-            let until_ms = (self.interval_ms > 0).then_some(due_ms);
+            let sweep_ms = self.second_sweep_ms();
+            if sweep_ms.is_some_and(|sweep_ms| now_ms >= sweep_ms) {
+                self.doing = Activity::Sweeping;
+                actions.push(ScrubAction::Sweep);
+                return;
+            }
+            let until_ms = (self.interval_ms > 0).then(|| sweep_ms.unwrap_or(due_ms).min(due_ms));
             actions.push(ScrubAction::Wait { until_ms });
             return;
         }
@@ -330,6 +354,14 @@ impl ScrubPlanner {
                 after: self.cursor.after(),
             });
         }
+    }
+
+    /// When the second sweep after the last scrub is due, if one is needed.
+    fn second_sweep_ms(&self) -> Option<u64> {
+        let is_needed =
+            self.interval_ms > 0 && self.cursor.orphaned_bytes > 0 && !self.has_swept_again;
+        let pause_ms = self.interval_ms / SECOND_SWEEP_PART + self.put_off_ms;
+        is_needed.then(|| (self.cursor.last_scrub_ms + pause_ms).max(self.not_before_ms))
     }
 
     fn start(&mut self, now_ms: u64, actions: &mut Vec<ScrubAction>) {

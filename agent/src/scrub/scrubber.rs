@@ -98,6 +98,7 @@ impl Scrubber {
         loop {
             // Orders and settings that arrived during the last action.
             let mut actions = Vec::new();
+            planner.put_off_by(self.put_off_ms());
             while let Some(early) = self.pending() {
                 actions.extend(planner.step(self.now_ms(), early));
             }
@@ -140,6 +141,10 @@ impl Scrubber {
         self.cluster.clock().now_ms()
     }
 
+    fn put_off_ms(&self) -> u64 {
+        qsfs_proto::clock::millis(maintenance::put_off_by(self.maintenance_at))
+    }
+
     async fn report(&self, report: ShardReport) {
         tracing::warn!(
             volume = %report.volume,
@@ -174,11 +179,10 @@ impl Scrubber {
 
     fn take_settings(&mut self) -> Option<ScrubEvent> {
         let settings = self.settings.borrow_and_update().clone()?;
-        let put_off_ms = qsfs_proto::clock::millis(maintenance::put_off_by(self.maintenance_at));
         Some(ScrubEvent::Settings {
             interval_ms: match settings.scrub_interval_ms {
                 0 => 0,
-                usual_ms => usual_ms.saturating_add(put_off_ms),
+                usual_ms => usual_ms.saturating_add(self.put_off_ms()),
             },
             bytes_per_s: settings.scrub_bytes_per_s,
         })

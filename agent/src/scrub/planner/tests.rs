@@ -38,6 +38,33 @@ fn a_scrub_starts_one_interval_after_the_last() {
 }
 
 #[test]
+fn orphans_get_one_more_sweep_long_before_the_next_scrub() {
+    let wait = |until_ms| ScrubAction::Wait {
+        until_ms: Some(until_ms),
+    };
+    let swept = |orphaned_bytes| ScrubEvent::Swept { orphaned_bytes };
+    let mut planner = ScrubPlanner::new(BACKEND, ScrubCursor::default());
+    planner.step(1, settings(4_000, 0));
+    let mut after_scrub = |now_ms, orphaned_bytes| {
+        planner.step(now_ms, ScrubEvent::Ordered);
+        planner.step(now_ms, ScrubEvent::Page(Vec::new()));
+        planner.step(now_ms, swept(orphaned_bytes)).pop()
+    };
+    assert_eq!(after_scrub(50, 0), Some(wait(4_050)));
+    assert_eq!(after_scrub(100, 9), Some(wait(1_100)));
+    planner.put_off_by(500);
+    assert_eq!(planner.step(1_100, ScrubEvent::Tick), [wait(1_600)]);
+    assert_eq!(planner.step(1_600, ScrubEvent::Tick), [ScrubAction::Sweep]);
+    let retry_ms = 1_600 + RETRY_MS_MIN;
+    let paused = planner.step(1_600, ScrubEvent::Unavailable);
+    assert_eq!(paused, [wait(retry_ms)]);
+    planner.step(retry_ms, ScrubEvent::Tick);
+    assert_eq!(planner.step(retry_ms, swept(5)).pop(), Some(wait(4_100)));
+    let cursor = planner.cursor();
+    assert_eq!((cursor.last_scrub_ms, cursor.orphaned_bytes), (100, 5));
+}
+
+#[test]
 fn a_scrub_that_continues_after_a_restart_is_limited_before_the_settings_arrive() {
     let cursor = ScrubCursor {
         touring: true,

@@ -36,7 +36,8 @@ impl Default for ClusterSettings {
             suspect_after_ms: 5_000,
             down_after_ms: 15_000,
             lost_after_ms: 600_000,
-            scrub_interval_ms: 7 * 24 * 3_600_000,
+            // Weekly scrubs of 4 TB would read more than the 180 TB a year for which NAS disks are rated.
+            scrub_interval_ms: 30 * 24 * 3_600_000,
             scrub_bytes_per_s: 64 << 20,
             tombstone_grace_ms: 3_600_000,
             lease_ttl_ms: 10_000,
