@@ -360,6 +360,12 @@ impl FileSystem {
         self.removed.change(ino, change, caller)
     }
 
+    /// Whether a program on this machine has this file open.
+    #[doc(hidden)]
+    pub fn is_open(&self, ino: Ino) -> bool {
+        self.open_files.is_open(ino)
+    }
+
     /// Notes that the kernel no longer uses this inode, so that the attributes of a removed inode can be dropped.
     pub fn forget(&self, ino: Ino) {
         self.removed.forget(ino);

@@ -1,5 +1,8 @@
 //! Tracks the files whose pages the kernel may have cached: all files that were opened and that the kernel has not
 //! forgotten since.
+//!
+//! The kernel also sends FORGET for an inode that it keeps, such as when it finds that inode under the name of another.
+//! So an open file stays in the set, and the pages of a file that is not in the set must be dropped when it is opened.
 
 use parking_lot::Mutex;
 use std::collections::HashSet;
@@ -16,21 +19,26 @@ pub(super) struct OpenedInodes {
 }
 
 impl OpenedInodes {
-    pub(super) fn insert(&self, ino: u64) {
+    /// Adds a file, and returns whether it was in the set already.
+    pub(super) fn insert(&self, ino: u64) -> bool {
         let mut inodes = self.inodes.lock();
         if inodes.len() < OPENED_MAX || inodes.contains(&ino) {
-            inodes.insert(ino);
-        } else {
-            self.overflowed.store(true, Ordering::Release);
+            return !inodes.insert(ino);
         }
+        self.overflowed.store(true, Ordering::Release);
+        false
     }
 
     pub(super) fn contains(&self, ino: u64) -> bool {
         self.overflowed.load(Ordering::Acquire) || self.inodes.lock().contains(&ino)
     }
 
-    pub(super) fn forget(&self, ino: u64) {
-        self.inodes.lock().remove(&ino);
+    /// Removes a file unless it is open. That is asked under the lock, because an open can overtake the FORGET.
+    pub(super) fn forget(&self, ino: u64, is_open: impl FnOnce() -> bool) {
+        let mut inodes = self.inodes.lock();
+        if inodes.contains(&ino) && !is_open() {
+            inodes.remove(&ino);
+        }
     }
 
     /// Takes what [`Self::all`] has returned in another process.

@@ -208,6 +208,13 @@ impl SharedMount {
             .for_each(|filesystem| visit(filesystem));
     }
 
+    /// Whether a program on this machine has this file open.
+    #[doc(hidden)]
+    pub fn is_open(&self, ino: Ino) -> bool {
+        let filesystems = [self.filesystem(), self.filesystem_of(ino)];
+        (filesystems.iter().flatten()).any(|filesystem| filesystem.is_open(ino))
+    }
+
     /// Notes that the kernel no longer uses an inode.
     #[doc(hidden)]
     pub fn forget(&self, ino: Ino) {

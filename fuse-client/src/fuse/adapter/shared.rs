@@ -226,7 +226,8 @@ impl MountKind for Shared {
 
     fn forget(&self, node: INodeNo, lookups: u64) {
         self.directories.lock().forget(NodeId(node.0), lookups);
-        self.parts.opened.forget(node.0);
+        let is_open = || self.mount.is_open(Self::ino(node));
+        self.parts.opened.forget(node.0, is_open);
         self.mount.forget(Self::ino(node));
     }
 

@@ -182,7 +182,8 @@ impl MountKind for Unshared {
         {
             return;
         }
-        self.parts.opened.forget(file.0);
+        let is_open = || self.filesystem.is_open(ino(file));
+        self.parts.opened.forget(file.0, is_open);
         self.filesystem.forget(ino(file));
     }
 
@@ -230,12 +231,13 @@ impl MountKind for Unshared {
         self.filesystem.check_open(ino(file), flags.0)?;
         self.outlast_follower_sizes(flags).await?;
         let found = self.filesystem.open(ino(file))?;
-        self.parts.opened.insert(file.0);
+        let is_tracked = self.parts.opened.insert(file.0);
         if self.parts.mappable.opened(file.0, flags.0) {
             self.forget_blocks(file);
         }
         self.note_access(file, flags);
-        Ok((self.new_handle(flags.0), self.open_flags(&found, flags.0)))
+        let caching = self.open_flags(&found, flags.0, is_tracked);
+        Ok((self.new_handle(flags.0), caching))
     }
 
     async fn create(
@@ -262,7 +264,7 @@ impl MountKind for Unshared {
         }
         Ok((
             made,
-            (self.new_handle(flags), self.open_flags(&made, flags)),
+            (self.new_handle(flags), self.open_flags(&made, flags, true)),
         ))
     }
 

@@ -145,6 +145,32 @@ fn a_new_size_never_shows_with_old_pages() {
     assert_eq!(contents(&reader), [240; 240]);
 }
 
+/// The kernel sends FORGET for an inode that it finds under the name of another, and keeps it with its pages.
+#[test]
+fn a_new_writer_has_no_former_pages_of_a_file_that_was_renamed_over_another() {
+    let Some(pair) = Pair::new() else { return };
+    let [written, shown] = [&pair.writer.path, &pair.standby.path];
+    fs::write(written.join("file"), "").unwrap();
+    fs::write(written.join("file.new"), "former").unwrap();
+    pair.replay();
+    let only_path = rustix::fs::OFlags::PATH;
+    let held = rustix::fs::open(shown.join("file.new"), only_path, rustix::fs::Mode::empty());
+    assert_eq!(fs::read(shown.join("file.new")).unwrap(), b"former");
+    let ino = || fs::metadata(shown.join("file")).unwrap().ino();
+    let replaced = ino();
+    fs::rename(written.join("file.new"), written.join("file")).unwrap();
+    pair.replay();
+    block_until("the name shows the other file", || ino() != replaced);
+    let writer = fs::File::options().write(true).open(written.join("file"));
+    writer.unwrap().write_all_at(b"latest", 0).unwrap();
+    pair.replay();
+    let standby = &pair.standby;
+    standby.filesystem.start_writing(Caller::current()).unwrap();
+    standby.handle().enter_role(true).unwrap();
+    assert_eq!(fs::read(shown.join("file")).unwrap(), b"latest");
+    drop(held.unwrap());
+}
+
 /// The kernel reads the last page while it still has the former size, and nothing tells it to drop that page.
 #[test]
 fn a_file_that_has_grown_before_it_was_opened_shows_its_end() {

@@ -201,13 +201,14 @@ impl Unshared {
         }
     }
 
-    /// Says how the kernel may cache a file that is opened with these flags.
-    pub(super) fn open_flags(&self, file: &Attributes, flags: i32) -> FopenFlags {
+    /// Says how the kernel may cache a file that is opened with these flags. A change of the role has dropped the
+    /// pages only of files that were tracked as opened.
+    pub(super) fn open_flags(&self, file: &Attributes, flags: i32, is_tracked: bool) -> FopenFlags {
         if self.more_flags.writeback && file.flags & APPEND_ONLY != 0 && flags & libc::O_APPEND != 0
         {
             // The kernel would write back whole pages, and so overwrite the end of an append-only file.
             FopenFlags::FOPEN_DIRECT_IO
-        } else if self.has_own_pages() {
+        } else if self.exclusive || (is_tracked && self.has_own_pages()) {
             FopenFlags::FOPEN_KEEP_CACHE
         } else {
             FopenFlags::empty()
