@@ -117,11 +117,11 @@ impl ReadAhead {
                 (self.runs.lock().first_to_request(key, bytes)).map(WantedBytes::rest_from)
             }
             ReadPattern::Wanted(wanted)
-                if wanted.start.number == wanted.end.number
+                if wanted.is_short()
                     && !continues
-                    && self.sampled.lock().is_repeated(key) =>
+                    && (self.sampled.lock()).is_repeated(prefix_of(key), number_of(key)?) =>
             {
-                None
+                Some(wanted.whole_values())
             }
             ReadPattern::Wanted(wanted) => Some(wanted.near(number_of(key)?, bytes)),
         }

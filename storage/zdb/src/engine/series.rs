@@ -60,6 +60,12 @@ impl WantedBytes {
         self.end.number.saturating_sub(self.start.number) <= 1
     }
 
+    /// Returns all of the values in which these bytes lie.
+    pub(super) const fn whole_values(mut self) -> Self {
+        (self.start.offset, self.end.offset) = (0, u32::MAX);
+        self
+    }
+
     /// Returns the bytes with which the read of this value begins. Values far before it are left to their own reads,
     /// because a run from there might not reach this value.
     pub(super) fn near(self, number: u32, value_bytes: u64) -> Self {
@@ -94,12 +100,16 @@ pub(super) fn number_of(key: &[u8]) -> Option<u32> {
 pub(super) struct SampledValues(Vec<u32>);
 
 impl SampledValues {
-    /// Notes the read of a part, and returns whether this value had one before. It then probably holds small files
-    /// that are read one after the other, and one seek should serve them all.
-    pub(super) fn is_repeated(&mut self, key: &[u8]) -> bool {
+    /// Notes the read of a part, and returns whether this value or a neighbour had one before. It then probably holds
+    /// small files that are all read in some order, and one seek should serve them all.
+    pub(super) fn is_repeated(&mut self, prefix: &[u8], number: u32) -> bool {
         self.0.resize(SAMPLED_VALUES, 0);
-        let hash = crc32fast::hash(key);
-        std::mem::replace(&mut self.0[hash as usize % SAMPLED_VALUES], hash) == hash
+        let hash = |number: u32| crc32fast::hash(prefix).wrapping_add(number);
+        let place = |number: u32| hash(number) as usize % SAMPLED_VALUES;
+        let mut near = number.saturating_sub(1)..=number.saturating_add(1);
+        let is_repeated = near.any(|other| self.0[place(other)] == hash(other));
+        self.0[place(number)] = hash(number);
+        is_repeated
     }
 }
 
@@ -223,6 +233,14 @@ mod tests {
         let (mut runs, now) = (RecentRuns::default(), Instant::now());
         assert!((0..200).all(|shard| read(&mut runs, shard, 5 + shard % 27, now) == PIECE));
         assert_eq!(runs.0.len(), REQUESTS_MAX);
+    }
+
+    #[test]
+    fn small_reads_of_neighbouring_pieces_count_as_repeated_in_any_order() {
+        let mut sampled = SampledValues::default();
+        let repeated = [9, 8, 7, 7, 20, 27, 10].map(|number| sampled.is_repeated(b"a", number));
+        assert_eq!(repeated.map(u8::from), [0, 1, 1, 1, 0, 0, 1]);
+        assert!(!sampled.is_repeated(b"b", 9));
     }
 
     #[test]
