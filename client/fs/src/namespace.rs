@@ -39,6 +39,7 @@ pub(crate) mod snapshots;
 mod table;
 mod terms;
 mod time;
+mod undo;
 
 pub(crate) use apply::FLAGS_KEPT;
 pub use apply::{ApplyError, FILE_BYTES_MAX, XATTR_LIST_BYTES_MAX};
@@ -252,6 +253,7 @@ pub struct Namespace {
     listener: OnceLock<Arc<dyn OperationListener>>,
     edit_log: edits::EditLog,
     loss_log: losses::LossLog,
+    undo_log: undo::UndoLog,
     feed: Mutex<Option<feed::Feed>>,
     owners: Mutex<Arc<owners::Owners>>,
 }
@@ -302,6 +304,7 @@ impl Namespace {
             listener: OnceLock::new(),
             edit_log: edits::EditLog::default(),
             loss_log: losses::LossLog::default(),
+            undo_log: undo::UndoLog::default(),
             feed: Mutex::default(),
             owners: Mutex::default(),
         };
@@ -417,6 +420,10 @@ impl Namespace {
     /// Applies a journal record. Skips a record that was applied before, and refuses a record if earlier records are
     /// missing.
     pub fn replay(&self, record: &[u8]) -> Result<Replayed, NamespaceError> {
+        self.replay_as(record, false)
+    }
+
+    fn replay_as(&self, record: &[u8], is_undoable: bool) -> Result<Replayed, NamespaceError> {
         let operation = Operation::decode(record)?;
         let mut meta = self.writer.lock();
         if operation.sequence <= meta.applied_sequence {
@@ -440,6 +447,9 @@ impl Namespace {
             self.note_edits(&operation, &changes);
             self.note_owners(&changes);
             self.note_in_feed(&operation);
+            if is_undoable {
+                self.begin_undo(operation.sequence, &changes);
+            }
             self.table.commit(changes);
             Ok(())
         })?;

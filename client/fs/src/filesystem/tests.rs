@@ -17,6 +17,7 @@ mod snapshot_search;
 mod snapshot_space;
 mod snapshots;
 mod tree_reads;
+mod undo;
 mod unnamed;
 
 use super::snapshots::SNAPSHOTS_NAME;

@@ -117,6 +117,7 @@ impl Namespace {
     /// Notes that a checkpoint is about to replace all rows. The caller holds the lock of the operations.
     pub(super) fn note_replacement(&self) {
         self.break_feed();
+        self.forget_undo(u64::MAX);
         if let Some(edits) = self.edit_log.edits.lock().as_mut() {
             *edits = Edits::incomplete();
             self.edit_log.added.notify_one();

@@ -222,6 +222,7 @@ impl Namespace {
         let changes = draft.finish();
         self.note_edited_rows(&changes, false);
         self.note_freed_rows(&changes);
+        self.continue_undo(meta.applied_sequence, &changes);
         self.table.commit(changes);
         *meta = next;
         Ok(())

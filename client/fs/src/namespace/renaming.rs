@@ -159,6 +159,7 @@ impl Namespace {
             draft.delete(key_of(from));
             draft.put(key_of(to), counter);
         }
+        self.forget_undo(u64::MAX);
         self.table.commit(draft.finish());
         Ok(true)
     }

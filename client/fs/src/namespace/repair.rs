@@ -28,6 +28,7 @@ impl Namespace {
             }
             .into());
         }
+        self.forget_undo(u64::MAX);
         *meta = self.copy_rows(good)?;
         self.publish(&meta);
         Ok(())

@@ -39,7 +39,7 @@ fn changes() -> impl Strategy<Value = Vec<Change>> {
     prop::collection::vec(change, 1..30)
 }
 
-fn truncate(fs: &FileSystem, ino: Ino, size: u64) {
+pub(super) fn truncate(fs: &FileSystem, ino: Ino, size: u64) {
     let resize = AttributeChange {
         size: Some(size),
         ..AttributeChange::default()
@@ -48,7 +48,7 @@ fn truncate(fs: &FileSystem, ino: Ino, size: u64) {
 }
 
 /// Writes from the end, so that no extents merge.
-fn scatter(fs: &FileSystem, ino: Ino, extents: u64, bytes: u64) {
+pub(super) fn scatter(fs: &FileSystem, ino: Ino, extents: u64, bytes: u64) {
     let data = vec![1; usize::try_from(bytes).unwrap()];
     for number in (0..extents).rev() {
         fs.write(ino, number * bytes, &data, false, at(2)).unwrap();
