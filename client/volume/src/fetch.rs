@@ -263,6 +263,10 @@ impl Fetcher {
         fetcher
     }
 
+    pub(crate) fn cluster(&self) -> &dyn Cluster {
+        self.cluster.as_ref()
+    }
+
     /// Replaces the volume's key after a key rotation.
     pub(crate) fn set_key(&self, key: VolumeKey) {
         *self.key.lock() = key;

@@ -4,7 +4,8 @@
 //! 1. metad: head and records. If the volume went on without this state directory, set aside what was not pushed.
 //! 2. Fetch the meta datafiles from recover_from to the head that are not local.
 //! 3. Open the local store, which cuts the journal to a prefix.
-//! 4. Replay the journal. If it does not fit the namespace, rebuild that from the newest checkpoint first.
+//! 4. Replay the journals that the namespace lacks. If they do not fit it, verify all meta datafiles, and rebuild the
+//!    namespace from the newest checkpoint.
 //! ```
 //!
 //! An empty state directory and the directory of a killed mount are recovered in the same way. If the cluster was
@@ -17,6 +18,7 @@ pub(crate) mod repair;
 pub mod replay;
 pub(crate) mod taken_back;
 
+use crate::cluster::may_lack_records;
 use crate::error::MountError;
 use crate::fetch::Fetcher;
 use crate::store::StoreSettings;
@@ -27,7 +29,7 @@ use crate::store::layout::{DatafileName, Stage, StateDir};
 use crate::store::open::{OpenContext, Opened, local_names, open};
 use download::MetaDownload;
 use futures::stream::{self, StreamExt, TryStreamExt};
-use history::{LocalHistory, set_followed};
+use history::{LocalHistory, set_followed, set_mark};
 use qsfs_disk::datafile::{Datafile, DatafileError};
 use qsfs_disk::media::{Media, OpenMode};
 use qsfs_fs::namespace::Namespace;
@@ -37,7 +39,7 @@ use qsfs_zstor::id::{DatafileId, Epoch, Stream};
 use qsfs_zstor::record::EncodingRecord;
 pub use replay::Gap;
 pub use replay::follow;
-use replay::{Loaded, load_namespace};
+use replay::{Loaded, load_namespace, load_recent};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -148,10 +150,7 @@ pub(crate) async fn recover_as(
     from: RecoverFrom,
     superseded: bool,
 ) -> Result<Recovered, MountError> {
-    if from.media.exists(&from.dir.received()) {
-        Namespace::reset(&from.dir.names())?;
-        crate::store::received::remove_all(from.media.as_ref(), &from.dir)?;
-    }
+    crate::store::received::discard(from.media.as_ref(), &from.dir)?;
     let mut report = RecoveryReport::default();
     let by_id: BTreeMap<DatafileId, &EncodingRecord> = from
         .records
@@ -180,19 +179,32 @@ pub(crate) async fn recover_as(
         .map(|(_, record)| *record)
         .filter(|record| record.stream == Stream::Meta)
         .collect();
-    report.fetched = fetch_missing(&from, &wanted).await?;
-    let task = tokio::task::spawn_blocking(move || {
-        let opened = open_store(&from, start)?;
+    let check = CopyCheck::at_start(&from);
+    report.fetched = fetch_missing(&from, &wanted, check).await?;
+    let (opened, recent) = blocking(&from, move |from| {
+        let opened = open_store(from, start)?;
+        let recent = match check {
+            CopyCheck::Length => load_recent(&from.dir, &opened.store, start)?,
+            CopyCheck::Frames => None,
+        };
+        Ok((opened, recent))
+    })
+    .await?;
+    if check == CopyCheck::Length && recent.is_none() {
+        report.fetched += fetch_missing(&from, &wanted, CopyCheck::Frames).await?;
+    }
+    blocking(&from, move |from| {
         let Loaded {
             namespace,
             rebuilt,
             gap,
-        } = load_namespace(&from.dir, &opened.store, start)?;
+        } = recent.map_or_else(|| load_namespace(&from.dir, &opened.store, start), Ok)?;
         for id in unrecorded {
             if namespace.live_bytes(id)? == 0 {
                 opened.store.drop_local(id);
             }
         }
+        set_mark(&from.media, &from.dir, &from.dir.gap(), gap.is_some())?;
         report.rebuilt = rebuilt;
         report.gap = gap;
         report.sequence = namespace.applied_sequence();
@@ -201,9 +213,39 @@ pub(crate) async fn recover_as(
             namespace: Arc::new(namespace),
             report,
         })
-    });
+    })
+    .await
+}
+
+async fn blocking<T: Send + 'static>(
+    from: &RecoverFrom,
+    work: impl FnOnce(&RecoverFrom) -> Result<T, MountError> + Send + 'static,
+) -> Result<T, MountError> {
+    let from = from.clone();
+    let task = tokio::task::spawn_blocking(move || work(&from));
     task.await
         .map_err(|error| MountError::Task(error.to_string()))?
+}
+
+/// How much of the local copies of committed meta datafiles is checked before they are used.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum CopyCheck {
+    /// That is enough for those whose operations the namespace has. A replay verifies the others.
+    Length,
+    Frames,
+}
+
+impl CopyCheck {
+    /// Only a pass through all journals finds a gap among old ones, which a lost record or a restore can leave.
+    fn at_start(from: &RecoverFrom) -> Self {
+        let cluster = from.fetcher.cluster();
+        let is_restored = from.began_anew
+            && (may_lack_records(cluster) || from.last_epoch.0 < cluster.began_anew());
+        match is_restored || from.media.exists(&from.dir.gap()) || !from.dir.names().exists() {
+            true => Self::Frames,
+            false => Self::Length,
+        }
+    }
 }
 
 /// Sets aside the unpushed datafiles, because the volume has changed without them. Local copies of committed datafiles
@@ -301,6 +343,9 @@ fn drop_released(
     for name in local_names(&from.media, &from.dir)? {
         let old = name.stream == Stream::Meta && name.id < recover_from;
         if name.stage == Stage::Pushed && (old || !records.contains_key(&name.id)) {
+            if name.stream == Stream::Meta && !old {
+                set_mark(&from.media, &from.dir, &from.dir.gap(), true)?;
+            }
             match from.began_anew && name.stream == Stream::Data && is_unique(name.id) {
                 true => unrecorded.push(name.id),
                 false => remove(&from.media, &from.dir, name)?,
@@ -339,7 +384,11 @@ fn state_file(step: &'static str, path: &Path, source: &std::io::Error) -> Mount
 
 /// Returns the committed meta datafiles whose local copies are damaged or unreadable. Such a copy stays until a fetched
 /// copy replaces it, because the shards may be lost too.
-fn find_damaged(from: &RecoverFrom, wanted: &[&EncodingRecord]) -> BTreeSet<DatafileId> {
+fn find_damaged(
+    from: &RecoverFrom,
+    wanted: &[&EncodingRecord],
+    check: CopyCheck,
+) -> BTreeSet<DatafileId> {
     let mut damaged = BTreeSet::new();
     for record in wanted {
         let name = DatafileName {
@@ -351,8 +400,8 @@ fn find_damaged(from: &RecoverFrom, wanted: &[&EncodingRecord]) -> BTreeSet<Data
         if !from.media.exists(&path) {
             continue;
         }
-        if let Err(reason) = verify_pushed(&from.media, &path, record.datafile, record.plain_bytes)
-        {
+        let pushed = (record.datafile, record.plain_bytes);
+        if let Err(reason) = verify_pushed(&from.media, &path, pushed, check) {
             tracing::warn!(
                 path = %path.display(), %reason,
                 "the local copy of a committed datafile is damaged; it is fetched again"
@@ -376,12 +425,12 @@ enum DamagedCopy {
     Frames,
 }
 
-/// Checks that a committed meta datafile is complete and that every frame verifies.
+/// Checks that a committed meta datafile is complete, and perhaps that every frame verifies.
 fn verify_pushed(
     media: &Arc<dyn Media>,
     path: &Path,
-    id: DatafileId,
-    pushed_bytes: u64,
+    (id, pushed_bytes): (DatafileId, u64),
+    check: CopyCheck,
 ) -> Result<(), DamagedCopy> {
     let bytes = media.open(path, OpenMode::Read)?.length()?;
     if bytes != pushed_bytes {
@@ -390,6 +439,9 @@ fn verify_pushed(
             pushed_bytes,
         });
     }
+    if check == CopyCheck::Length {
+        return Ok(());
+    }
     let (_, report) = Datafile::inspect(media, path, meta_header(id), &mut |_| {})?;
     if report.torn_bytes_cut > 0 || !report.damaged.is_empty() {
         return Err(DamagedCopy::Frames);
@@ -397,7 +449,11 @@ fn verify_pushed(
     Ok(())
 }
 
-async fn fetch_missing(from: &RecoverFrom, wanted: &[&EncodingRecord]) -> Result<u64, MountError> {
+async fn fetch_missing(
+    from: &RecoverFrom,
+    wanted: &[&EncodingRecord],
+    check: CopyCheck,
+) -> Result<u64, MountError> {
     let datafiles = from.dir.datafiles();
     from.media
         .create_dir_all(&datafiles)
@@ -406,7 +462,7 @@ async fn fetch_missing(from: &RecoverFrom, wanted: &[&EncodingRecord]) -> Result
     if wanted.last().map(|record| record.datafile) > newest.map(|name| name.id) {
         set_followed(&from.media, &from.dir, true)?;
     }
-    let damaged = find_damaged(from, wanted);
+    let damaged = find_damaged(from, wanted, check);
     let local: BTreeSet<DatafileId> = local_names(&from.media, &from.dir)?
         .iter()
         .map(|name| name.id)

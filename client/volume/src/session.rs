@@ -413,8 +413,13 @@ impl Session {
         self.stop_role().await;
         let local = Arc::clone(self.local());
         let filesystem = Arc::clone(&self.filesystem);
+        let replica = Arc::clone(&self.following.replica);
         let stopped = tokio::task::spawn_blocking(move || {
             local.stop();
+            // A follower that is still replaying must not hold up the end.
+            if let Some(receiver) = replica.receiver.try_lock_for(JOBS_END_MAX) {
+                receiver.save_undo();
+            }
             filesystem.namespace().flush()
         });
         // The next mount may begin as soon as this one has ended, so no job may work in the state directory after that.

@@ -314,6 +314,18 @@ impl Datafile {
         repair::renew_header(media, path, header, salt)
     }
 
+    /// Read only the first frame of a datafile, if it has one.
+    #[doc(hidden)]
+    pub fn first_frame(
+        media: &Arc<dyn Media>,
+        path: &Path,
+        expected: DatafileHeader,
+    ) -> Result<Option<Frame>, DatafileError> {
+        let shared = SharedFile::open(media, path, OpenMode::Read, expected)?;
+        let mut frames = DatafileReader::new(Arc::new(shared)).frames(0);
+        frames.next().transpose()
+    }
+
     /// Scan a datafile without changing it.
     pub fn inspect(
         media: &Arc<dyn Media>,

@@ -4,7 +4,7 @@
 //! needs no sync, because every frame in it has a checksum.
 
 use super::replay::number;
-use super::{state_file, verify_pushed};
+use super::{CopyCheck, state_file, verify_pushed};
 use crate::error::MountError;
 use crate::fetch::{FetchError, Fetcher};
 use crate::store::append::{KIND_CHECKPOINT_BEGIN, meta_header};
@@ -185,7 +185,8 @@ impl<'a> MetaDownload<'a> {
         let path = part_path(self.dir, self.id);
         on_disk(|| {
             self.part.sync_data().map_err(self.failed("sync"))?;
-            if let Err(reason) = verify_pushed(self.media, &path, self.id, self.all_bytes) {
+            let pushed = (self.id, self.all_bytes);
+            if let Err(reason) = verify_pushed(self.media, &path, pushed, CopyCheck::Frames) {
                 // If the local disk is the cause, the next attempt succeeds.
                 let _ = self.media.remove(&path);
                 return Err(MountError::Meta {

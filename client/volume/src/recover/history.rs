@@ -15,6 +15,7 @@ use qsfs_disk::media::{Media, OpenMode};
 use qsfs_zstor::id::{DatafileId, Stream};
 use qsfs_zstor::record::EncodingRecord;
 use std::collections::BTreeMap;
+use std::path::Path;
 use std::sync::Arc;
 
 /// The datafiles of a state directory.
@@ -121,15 +122,24 @@ pub(crate) fn set_followed(
     dir: &StateDir,
     followed: bool,
 ) -> Result<(), MountError> {
-    let path = dir.followed();
-    if media.exists(&path) == followed {
+    set_mark(media, dir, &dir.followed(), followed)
+}
+
+/// Durably creates or removes an empty file in the state directory.
+pub(super) fn set_mark(
+    media: &Arc<dyn Media>,
+    dir: &StateDir,
+    path: &Path,
+    is_set: bool,
+) -> Result<(), MountError> {
+    if media.exists(path) == is_set {
         return Ok(());
     }
-    let changed = match followed {
-        true => media.open(&path, OpenMode::CreateNew).map(drop),
-        false => media.remove(&path),
+    let changed = match is_set {
+        true => media.open(path, OpenMode::CreateNew).map(drop),
+        false => media.remove(path),
     };
     changed
         .and_then(|()| media.sync_dir(dir.root()))
-        .map_err(|source| state_file("update", &path, &source))
+        .map_err(|source| state_file("update", path, &source))
 }

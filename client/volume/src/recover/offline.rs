@@ -44,10 +44,7 @@ pub(crate) fn recover(
             "only metad knows whether the last writes before a crash are complete",
         ));
     }
-    if media.exists(&dir.received()) {
-        Namespace::reset(&dir.names())?;
-        received::remove_all(media.as_ref(), dir)?;
-    }
+    received::discard(media.as_ref(), dir)?;
     let context = OpenContext {
         settings: StoreSettings::default(),
         last_known_id: names.last().map(|name| name.id).unwrap_or_default(),

@@ -34,6 +34,65 @@ pub struct Gap {
     pub known_here: bool,
 }
 
+/// What the first frame of a meta datafile says.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Beginning {
+    /// A checkpoint at this operation.
+    Checkpoint(u64),
+    /// A journal whose first record follows this operation.
+    After(u64),
+}
+
+impl Beginning {
+    /// Returns `None` if the file has no frame, or is damaged.
+    pub(crate) fn of(media: &Arc<dyn Media>, file: &MetaDatafile) -> Option<Self> {
+        let frame = Datafile::first_frame(media, &file.path, meta_header(file.id)).ok()??;
+        match frame.kind {
+            KIND_CHECKPOINT_BEGIN => number(&frame.payload).ok().map(Self::Checkpoint),
+            KIND_RECORD => {
+                let first = Namespace::record_sequence(&frame.payload).ok()?;
+                first.checked_sub(1).map(Self::After)
+            }
+            _ => None,
+        }
+    }
+}
+
+/// Opens the namespace, and replays the newest journals without reading the older meta datafiles. Returns `None` unless
+/// that brings it to the end of the journal.
+pub(super) fn load_recent(
+    dir: &StateDir,
+    store: &LocalStore,
+    recover_from: DatafileId,
+) -> Result<Option<Loaded>, MountError> {
+    Namespace::reset(&dir.rebuilt_names())?;
+    let Ok(namespace) = open_namespace(dir) else {
+        return Ok(None);
+    };
+    let (files, applied) = (metas(store, recover_from), namespace.applied_sequence());
+    let last_known = |(index, file)| match Beginning::of(store.media(), file)? {
+        Beginning::Checkpoint(sequence) => (sequence <= applied).then_some((index + 1, sequence)),
+        Beginning::After(sequence) => (sequence <= applied).then_some((index, sequence)),
+    };
+    let Some((first, begun_at)) = files.iter().enumerate().rev().find_map(last_known) else {
+        return Ok(None);
+    };
+    let is_loaded = replay(store, &namespace, &files[first..], begun_at).is_ok_and(|replayed| {
+        replayed.end == namespace.applied_sequence() && replayed.gap.is_none() && !replayed.is_torn
+    });
+    Ok(is_loaded.then_some(Loaded {
+        namespace,
+        rebuilt: false,
+        gap: None,
+    }))
+}
+
+fn open_namespace(dir: &StateDir) -> Result<Namespace, NamespaceError> {
+    // The store of the namespace panics on some damage of its files.
+    let opened = std::panic::catch_unwind(|| Namespace::open(&dir.names()));
+    opened.unwrap_or(Err(NamespaceError::Unusable("its files are damaged")))
+}
+
 /// Opens the namespace and replays the journal. Rebuilds the namespace if it cannot be opened, if the replay fails, or
 /// if the namespace and the journal end at different operations.
 pub(super) fn load_namespace(
@@ -43,10 +102,11 @@ pub(super) fn load_namespace(
 ) -> Result<Loaded, MountError> {
     let files: Vec<MetaDatafile> = metas(store, recover_from);
     Namespace::reset(&dir.rebuilt_names())?;
-    // The store of the namespace panics on some damage of its files.
-    let opened = std::panic::catch_unwind(|| Namespace::open(&dir.names()));
-    match opened.unwrap_or(Err(NamespaceError::Unusable("its files are damaged"))) {
-        Ok(namespace) => match replay(store, &namespace, &files) {
+    let replay_all = |namespace: &Namespace| {
+        replay(store, namespace, &files, 0).map(|replayed| (replayed.end, replayed.gap))
+    };
+    match open_namespace(dir) {
+        Ok(namespace) => match replay_all(&namespace) {
             Ok((end, gap)) if end == namespace.applied_sequence() => {
                 return Ok(Loaded {
                     namespace,
@@ -74,7 +134,7 @@ pub(super) fn load_namespace(
     Namespace::reset(&dir.names())?;
     let namespace = Namespace::open(&dir.names())?;
     load_checkpoint(store.media(), &namespace, &files)?;
-    let gap = match replay(store, &namespace, &files) {
+    let gap = match replay_all(&namespace) {
         Ok((end, _)) if end != namespace.applied_sequence() => {
             let last = files.last().map_or(0, |file| file.id.0);
             let reason = format!(
@@ -155,17 +215,26 @@ pub fn visit(
     failed.map_or(Ok(report), |error| Err(error.into()))
 }
 
-/// Replays all records. Returns the newest sequence number in the meta stream, and any gap in the stream whose
-/// operations the namespace already has.
+/// What a replay has found in meta datafiles.
+struct ReplayedFiles {
+    /// The newest sequence number.
+    end: u64,
+    /// A gap whose operations the namespace already has.
+    gap: Option<Gap>,
+    /// Whether a file ends with bytes that do not verify.
+    is_torn: bool,
+}
+
+/// Replays all records of files that follow the operation `end`.
 fn replay(
     store: &LocalStore,
     namespace: &Namespace,
     files: &[MetaDatafile],
-) -> Result<(u64, Option<Gap>), MountError> {
-    let mut end = 0;
-    let mut gap = None;
+    mut end: u64,
+) -> Result<ReplayedFiles, MountError> {
+    let (mut gap, mut is_torn) = (None, false);
     for file in files {
-        visit(store.media(), file, |frame| {
+        let scan = visit(store.media(), file, |frame| {
             match frame.kind {
                 KIND_RECORD => {
                     let found = Namespace::record_sequence(frame.payload)?;
@@ -187,8 +256,9 @@ fn replay(
             }
             Ok(())
         })?;
+        is_torn |= scan.torn_bytes_cut > 0;
     }
-    Ok((end, gap))
+    Ok(ReplayedFiles { end, gap, is_torn })
 }
 
 /// Returns the sequence number of a complete checkpoint, or `None` if the meta datafile is not a complete checkpoint.

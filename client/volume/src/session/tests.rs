@@ -13,6 +13,7 @@ mod memory_errors;
 mod names;
 mod offline;
 mod read_cache;
+mod restarts;
 mod restored;
 mod rollback;
 mod snapshots;

@@ -175,6 +175,11 @@ impl StateDir {
         self.root.join("followed")
     }
 
+    /// Exists while the journals may have a gap, so that each start reads all of them.
+    pub(crate) fn gap(&self) -> PathBuf {
+        self.root.join("gap")
+    }
+
     /// Directory of the namespace store.
     pub fn names(&self) -> PathBuf {
         self.root.join("names")

@@ -1,15 +1,17 @@
 //! Data that a follower has received from the tail of the writer, in `STATE/received/`.
 //!
 //! The existence of the directory also means that the namespace has operations which are in no local journal. The next
-//! mount then rebuilds the namespace.
+//! mount takes them back with the undo record that a clean stop leaves there, or else rebuilds the namespace.
 
 use super::append::OpenData;
 use super::ids::first_id_after;
 use super::layout::{DatafileName, Stage, StateDir};
 use super::sealer::Close;
 use super::{LocalStore, io_error};
+use crate::error::MountError;
 use bytes::Bytes;
-use qsfs_disk::media::Media;
+use qsfs_disk::media::{Media, OpenMode};
+use qsfs_fs::namespace::Namespace;
 use qsfs_fs::store_api::{DataExtent, StoreError};
 use qsfs_zstor::id::{DatafileId, Stream};
 use std::sync::Arc;
@@ -21,8 +23,31 @@ const SEAL_WAIT_MAX: Duration = Duration::from_secs(300);
 /// Size of the parts in which a received datafile is copied.
 const COPY_BYTES: usize = 1 << 20;
 
+/// Name of the undo record in the directory. It has a checksum, so it needs no sync.
+const UNDO_NAME: &str = "undo";
+
+/// Removes all that was received from a state directory that is not in use, and from its namespace. Blocking.
+pub(crate) fn discard(media: &dyn Media, state: &StateDir) -> Result<(), MountError> {
+    if !media.exists(&state.received()) {
+        return Ok(());
+    }
+    let read = || {
+        let file = media.open(&state.received().join(UNDO_NAME), OpenMode::Read)?;
+        let mut record = vec![0; usize::try_from(file.length()?).unwrap_or(0)];
+        file.read_exact_at(&mut record, 0).map(|()| record)
+    };
+    // The store of the namespace panics on some damage of its files.
+    let undo = |record: Vec<u8>| {
+        std::panic::catch_unwind(|| Namespace::undo(&state.names(), &record).is_ok())
+    };
+    if !read().is_ok_and(|record| undo(record).unwrap_or(false)) {
+        Namespace::reset(&state.names())?;
+    }
+    Ok(remove_all(media, state)?)
+}
+
 /// Removes the directory of received data with its files, if it exists.
-pub(crate) fn remove_all(media: &dyn Media, state: &StateDir) -> Result<(), StoreError> {
+fn remove_all(media: &dyn Media, state: &StateDir) -> Result<(), StoreError> {
     let dir = state.received();
     let remove = || {
         for name in media.list(&dir)? {
@@ -43,6 +68,15 @@ impl LocalStore {
         self.media
             .create_dir_all(&dir)
             .map_err(|source| io_error("create", &dir, source))
+    }
+
+    /// Stores the undo record of the namespace, if anything was received.
+    pub(crate) fn save_undo(&self, record: &[u8]) {
+        let path = self.dir.received().join(UNDO_NAME);
+        let file = self.media.open(&path, OpenMode::CreateNew);
+        if let Err(error) = file.and_then(|file| file.write_all_at(record, 0)) {
+            tracing::debug!(%error, "no undo record is stored");
+        }
     }
 
     pub(crate) fn end_receiving(&self) -> Result<(), StoreError> {

@@ -15,7 +15,7 @@
 //! All calls block.
 
 use crate::error::MountError;
-use crate::recover::replay::{MetaDatafile, checkpoint_in, visit};
+use crate::recover::replay::{Beginning, MetaDatafile, checkpoint_in, visit};
 use crate::store::LocalStore;
 use crate::store::append::KIND_RECORD;
 use crate::store::layout::Stage;
@@ -67,6 +67,7 @@ pub(crate) struct TailReceiver {
 impl TailReceiver {
     /// Creates a receiver. The namespace must be at the head.
     pub(crate) fn new(store: &Arc<LocalStore>, namespace: &Arc<Namespace>) -> Self {
+        namespace.forget_undo(u64::MAX);
         Self {
             store: Arc::clone(store),
             namespace: Arc::clone(namespace),
@@ -171,6 +172,9 @@ impl TailReceiver {
                 id: head.name.id,
                 path: self.store.path_of(head),
             };
+            if let Some(Beginning::Checkpoint(_)) = Beginning::of(self.store.media(), &file) {
+                return Ok(fits);
+            }
             visit(self.store.media(), &file, |frame| {
                 if frame.kind == KIND_RECORD
                     && Namespace::record_sequence(frame.payload)? == operation.sequence
@@ -221,7 +225,7 @@ impl TailReceiver {
                 }
             }
         }
-        self.namespace.replay(&bytes)?;
+        self.namespace.replay_undoable(&bytes)?;
         self.records.insert(sequence, bytes);
         if self.reading == Reading::FollowingFormer {
             self.with_former_ids = Some(sequence);
@@ -370,6 +374,7 @@ impl TailReceiver {
         self.doubted.take_if(|doubted| *doubted <= last);
         self.with_former_ids.take_if(|former| *former <= last);
         self.records = self.records.split_off(&(last + 1));
+        self.namespace.forget_undo(last);
         for (id, _) in self
             .datafiles
             .extract_if(.., |_, sequence| *sequence <= last)
@@ -385,6 +390,14 @@ impl TailReceiver {
             self.store.end_receiving()?;
         }
         Ok(())
+    }
+
+    /// Lets the next mount take back the received operations, instead of rebuilding the namespace.
+    pub(crate) fn save_undo(&self) {
+        let record = self.namespace.undo_record(self.committed);
+        if let Some(record) = record.filter(|_| !self.diverged) {
+            self.store.save_undo(&record);
+        }
     }
 
     /// Returns the datafiles that were received, and the datafiles that the received records refer to.

@@ -8,7 +8,7 @@ use rand::{RngExt, SeedableRng};
 use std::collections::BTreeMap;
 use tempfile::{TempDir, tempdir};
 
-fn cluster() -> (FakeCluster, TempDir) {
+pub(super) fn cluster() -> (FakeCluster, TempDir) {
     let cluster = FakeCluster::new("4+4", 1, 2);
     cluster.host_tails();
     cluster.metad().tail.fsync = FsyncMode::Remote;
@@ -22,7 +22,7 @@ fn taker(cluster: &FakeCluster, base: &TempDir, client: u8) -> SessionParts {
     }
 }
 
-async fn follow(cluster: &FakeCluster, base: &TempDir) -> Session {
+pub(super) async fn follow(cluster: &FakeCluster, base: &TempDir) -> Session {
     Session::begin(SessionParts {
         read_only: true,
         ..taker(cluster, base, 9)
@@ -31,7 +31,7 @@ async fn follow(cluster: &FakeCluster, base: &TempDir) -> Session {
     .unwrap()
 }
 
-fn write_durably(session: &Session, name: &str, data: &[u8]) {
+pub(super) fn write_durably(session: &Session, name: &str, data: &[u8]) {
     write(session, name, data);
     tokio::task::block_in_place(|| session.filesystem.sync()).unwrap();
 }
