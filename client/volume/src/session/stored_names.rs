@@ -97,8 +97,9 @@ pub(super) async fn check(
         if !is_usable(&mount.store, fetcher, record).await? {
             tracing::error!(
                 %datafile,
-                "a journal or checkpoint was already damaged when it was pushed, and a new checkpoint replaces it; \
-                 test the memory of the machines that have written this volume"
+                "a journal or checkpoint was already damaged when it was pushed, or its local copy is, and a new \
+                 checkpoint replaces it; check this disk, and test the memory of the machines that have written this \
+                 volume"
             );
             mount.replace_by_checkpoint(datafile);
             break;
