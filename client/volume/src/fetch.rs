@@ -410,10 +410,8 @@ impl Fetcher {
         }
         self.want_announced(&object);
         let wanted = self.units_of_read((class, unit), &object, offset..end);
-        if wanted
-            .iter()
-            .all(|chunks| object.as_group(chunks).is_some())
-        {
+        let is_group = |chunks: &Chunks| object.as_group(chunks).is_some();
+        if wanted.iter().all(is_group) || object.chunk_run().lock().is_walk() {
             self.read_ahead(class, &object, object.groups_covering(offset..end));
         }
         let _together = self.want_together(&object, &wanted);

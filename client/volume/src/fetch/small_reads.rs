@@ -9,6 +9,8 @@ use std::ops::Range;
 const SMALL_READ_BYTES_MAX: u64 = 128 << 10;
 /// Once reads have advanced by this many chunks in order, whole groups are fetched for them.
 const CHUNKS_IN_ORDER_MIN: u32 = 3;
+/// A longer run of chunks is more than the beginning of one file.
+const SAMPLE_CHUNKS_MAX: usize = 32;
 
 /// What a read fetches if its bytes are not on their way yet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -35,6 +37,11 @@ impl ChunkRun {
         let is_long = run.end - run.start >= CHUNKS_IN_ORDER_MIN;
         self.0 = Some(run);
         is_long
+    }
+
+    /// Whether the latest reads may be part of a walk through the datafile, even if they have fetched single chunks.
+    pub(super) fn is_walk(&self) -> bool {
+        (self.0.as_ref()).is_some_and(|run| run.len() > SAMPLE_CHUNKS_MAX)
     }
 }
 

@@ -409,6 +409,23 @@ async fn small_reads_in_order_go_over_to_whole_pieces() {
     assert!(requests < 64, "{requests}");
 }
 
+/// Each read of a file of one MiB looks like a sample, so a walk through such files got nothing ahead.
+#[tokio::test]
+async fn samples_that_leave_nothing_out_go_over_to_whole_pieces() {
+    const STEP: u32 = 384 << 10;
+    let cluster = FakeCluster::new("4+2", 0, 2);
+    let (plain, _) = store(&cluster, 24 << 20);
+    let fetcher = fetcher(&cluster, cluster.clone()).await;
+    let offsets = (0..).step_by(STEP as usize);
+    for (offset, part) in offsets.zip(plain.chunks(STEP as usize)) {
+        let read = Arc::clone(&fetcher).read_for_program(FetchUnit::Chunks, ID, offset, STEP);
+        assert!(read.await.unwrap() == part);
+    }
+    // The datafile has 384 chunks.
+    let requests = fetcher.counters().pieces.load(Ordering::Relaxed);
+    assert!(requests < 300, "{requests}");
+}
+
 #[tokio::test]
 async fn any_range_is_read_with_any_chunk_size() {
     let mut random = StdRng::seed_from_u64(35);
