@@ -215,7 +215,7 @@ pub(crate) struct ClusterSettingArguments {
     /// Time a backend may be down before its shards are rebuilt elsewhere [new cluster: 10m]
     #[arg(long, value_parser = units::parse_duration)]
     lost_after: Option<Duration>,
-    /// Interval between scrubs of a backend [new cluster: 7d]
+    /// Interval between scrubs of a backend [new cluster: 30d]
     #[arg(long, value_parser = units::parse_duration)]
     scrub_interval: Option<Duration>,
     /// Bytes per second that a scrub reads from one backend, such as 20MB; 0 is unlimited [new cluster: 64MiB]
