@@ -64,8 +64,9 @@ fn fill(machine: &StateMachine, indexes: std::ops::Range<u64>) {
         1 => {
             let mut command = genesis();
             if let Command::Initialize(genesis) = &mut command {
-                // The value in the golden files, whatever the default is.
+                // The values in the golden files, whatever the defaults are.
                 genesis.settings.lease_ttl_ms = 30_000;
+                genesis.settings.scrub_interval_ms = 7 * 24 * 3_600_000;
             }
             entry(1, command)
         }
