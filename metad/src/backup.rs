@@ -1,7 +1,8 @@
 //! Backups of the replicated state: complete snapshots in separate files, verified after they are written.
 //!
 //! ```text
-//! DATA/backups/{ms since the epoch:020}.backup   the newest KEPT of them, 0600
+//! DATA/backups/{ms since the epoch:020}.backup   a full backup, 0600
+//! DATA/backups/{ms:020}-{ms of the base:020}.changes   what differs from a full backup
 //! DATA/backups/wanted   requests a backup now     renamed to `refused`, with the reason, if it fails
 //! FILE (a copy elsewhere)  +  FILE.ca-key.pem (0600)
 //! ```
@@ -11,6 +12,10 @@
 //! The format is that of a snapshot (`state_machine/snapshot.rs`): header, rows, hash. If a backup has less than half
 //! the rows of the previous one, an error is logged, the status warns, and no older backup is removed.
 
+mod changes;
+
+pub use changes::full_backup;
+
 use crate::node::NodeError;
 use crate::node::datadir::DataDir;
 use crate::raft::StoredMembership;
@@ -18,6 +23,7 @@ use crate::state::State;
 use crate::state::kv::MemoryKv;
 use crate::state::row::Table;
 use crate::state_machine::{StateMachine, StateMachineError, snapshot};
+use changes::{BASE_BYTES_MIN, CHANGES_EXTENSION};
 use qsfs_disk::atomic_file::give_to_directory_owner;
 use qsfs_disk::media::DiskMedia;
 use qsfs_proto::api::Secret;
@@ -32,7 +38,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use tokio_util::sync::CancellationToken;
 
-/// Maximum number of backups that a node keeps.
+/// Maximum number of backups that a node keeps, apart from the base of the oldest one.
 pub const KEPT: usize = 24;
 /// Time between two backups.
 pub const INTERVAL: Duration = Duration::from_secs(3_600);
@@ -211,61 +217,95 @@ pub(crate) fn keep_former_key(data: &Path, former: &CertificateAuthority) -> Res
         .map_err(io("write", &path))
 }
 
-/// The backups in a data directory, oldest first.
+/// The full backups in a data directory, oldest first.
 pub fn kept(data: &Path) -> Result<Vec<PathBuf>, NodeError> {
-    let dir = folder(data);
+    listed(&folder(data), &[EXTENSION])
+}
+
+/// Like [`kept`], with the files of changes, for which [`full_backup`] gives a backup.
+pub(crate) fn all_kept(data: &Path) -> Result<Vec<PathBuf>, NodeError> {
+    listed(&folder(data), &[EXTENSION, CHANGES_EXTENSION])
+}
+
+/// Returns the files of changes in a data directory, oldest first.
+pub(crate) fn kept_changes(data: &Path) -> Result<Vec<PathBuf>, NodeError> {
+    listed(&folder(data), &[CHANGES_EXTENSION])
+}
+
+fn listed(dir: &Path, extensions: &[&str]) -> Result<Vec<PathBuf>, NodeError> {
     if !dir.exists() {
         return Ok(Vec::new());
     }
-    let mut found: Vec<_> = fs::read_dir(&dir)
-        .map_err(io("list", &dir))?
+    let mut found: Vec<_> = fs::read_dir(dir)
+        .map_err(io("list", dir))?
         .filter_map(|entry| Some(entry.ok()?.path()))
-        .filter(|path| path.extension().is_some_and(|e| e == EXTENSION))
+        .filter(|path| (extensions.iter()).any(|one| path.extension().is_some_and(|e| e == *one)))
         .collect();
     found.sort();
     Ok(found)
 }
 
-/// Writes and verifies a backup of a running node, and removes the oldest ones beyond [`KEPT`].
-fn write_one(machine: &StateMachine, data: &Path) -> Result<(BackupFacts, Shrunk), NodeError> {
+/// Writes and verifies a backup of a running node, and removes the oldest ones beyond [`KEPT`]. It may have only the
+/// changes if `base_bytes_min` is given.
+fn write_at(
+    machine: &StateMachine,
+    data: &Path,
+    now_ms: u64,
+    base_bytes_min: Option<u64>,
+) -> Result<(PathBuf, Shrunk), NodeError> {
     let dir = folder(data);
     fs::create_dir_all(&dir).map_err(io("create", &dir))?;
     remove_unfinished(&dir)?;
-    let now_ms = clock::now_ms();
     let path_at = |time_ms: u64| dir.join(format!("{time_ms:020}.{EXTENSION}"));
     // Backups that a wrong clock has dated in the future would count as the newest, and push the right ones out.
-    let misdated = kept(data)?
+    let misdated = all_kept(data)?
         .into_iter()
         .rev()
         .take_while(|old| started_ms(old) > now_ms);
     for (old, earlier_ms) in misdated.zip(1..) {
-        fs::rename(&old, path_at(now_ms.saturating_sub(earlier_ms))).map_err(io("rename", &old))?;
+        match changes::base_of(&old) {
+            Some(_) => fs::remove_file(&old).map_err(io("remove", &old))?,
+            None => fs::rename(&old, path_at(now_ms.saturating_sub(earlier_ms)))
+                .map_err(io("rename", &old))?,
+        }
     }
-    let before = kept(data)?;
-    let path = path_at(now_ms);
+    let changes = base_bytes_min.map(|least| changes::write(machine, &dir, now_ms, least));
+    let (path, shrunk) = match changes.transpose()?.flatten() {
+        Some(path) => (path, None),
+        None => (
+            path_at(now_ms),
+            write_full(machine, data, &path_at(now_ms))?,
+        ),
+    };
+    if shrunk.is_none() {
+        let mut old = all_kept(data)?;
+        let newest = old.split_off(old.len().saturating_sub(KEPT));
+        let bases = BTreeSet::from_iter(newest.iter().filter_map(|one| changes::base_of(one)));
+        for old in old.iter().filter(|old| !bases.contains(*old)) {
+            fs::remove_file(old).map_err(io("remove", old))?;
+        }
+    }
+    Ok((path, shrunk))
+}
+
+fn write_full(machine: &StateMachine, data: &Path, path: &Path) -> Result<Shrunk, NodeError> {
+    let before = kept(data)?.pop();
     let part = path.with_extension("part");
     machine.copy_to(&part)?;
     fs::set_permissions(&part, fs::Permissions::from_mode(0o600)).map_err(io("protect", &part))?;
-    let facts = verify(&part)?;
-    fs::rename(&part, &path).map_err(io("rename", &part))?;
-    sync_dir(&dir)?;
-    if let Some(last) = before.last()
-        && let Ok(last) = verify(last)
-        && facts.rows < last.rows / 2
-    {
-        tracing::error!(
-            rows = facts.rows, before = last.rows, path = %path.display(),
-            "the newest backup of the metadata has less than half the rows of the previous one: older backups are \
-             kept; find the reason before you continue"
-        );
-        let shrunk = Some((last.rows, facts.rows));
-        return Ok((BackupFacts { path, ..facts }, shrunk));
-    }
-    let over = (before.len() + 1).saturating_sub(KEPT);
-    for old in before.iter().take(over) {
-        fs::remove_file(old).map_err(io("remove", old))?;
-    }
-    Ok((BackupFacts { path, ..facts }, None))
+    let rows = verify(&part)?.rows;
+    fs::rename(&part, path).map_err(io("rename", &part))?;
+    sync_parent(path)?;
+    let before = before.and_then(|last| verify(&last).ok());
+    let Some(before) = before.filter(|last| rows < last.rows / 2) else {
+        return Ok(None);
+    };
+    tracing::error!(
+        rows, before = before.rows, path = %path.display(),
+        "the newest backup of the metadata has less than half the rows of the previous one: older backups are kept; \
+         find the reason before you continue"
+    );
+    Ok(Some((before.rows, rows)))
 }
 
 /// The row counts of the previous and the newest backup. Set only if the newest has less than half as many rows.
@@ -274,7 +314,8 @@ type Shrunk = Option<(u64, u64)>;
 /// Start of a backup, from its file name.
 fn started_ms(path: &Path) -> u64 {
     let stem = path.file_stem().and_then(|stem| stem.to_str());
-    stem.and_then(|stem| stem.parse().ok()).unwrap_or(0)
+    stem.and_then(|stem| stem.split('-').next()?.parse().ok())
+        .unwrap_or(0)
 }
 
 /// Removes files left by a crash during a backup.
@@ -302,7 +343,7 @@ pub(crate) async fn run(
 ) {
     let mut due = Instant::now() + INTERVAL;
     let mut state = BackupState {
-        newest_ms: kept(&data).map_or(0, |kept| kept.last().map_or(0, |path| started_ms(path))),
+        newest_ms: all_kept(&data).map_or(0, |kept| kept.last().map_or(0, |path| started_ms(path))),
         ..BackupState::default()
     };
     loop {
@@ -321,12 +362,15 @@ pub(crate) async fn run(
         due = Instant::now() + INTERVAL;
         let machine = machine.clone();
         let data = data.clone();
-        let written = tokio::task::spawn_blocking(move || write_one(&machine, &data)).await;
-        match written {
-            Ok(Ok((facts, shrunk))) => {
-                tracing::info!(path = %facts.path.display(), rows = facts.rows, "backup written");
+        // A requested backup is copied elsewhere, so it is a full one.
+        let is_requested = request.exists();
+        let base_bytes_min = (!is_requested).then_some(BASE_BYTES_MIN);
+        let write = move || write_at(&machine, &data, clock::now_ms(), base_bytes_min);
+        match tokio::task::spawn_blocking(write).await {
+            Ok(Ok((path, shrunk))) => {
+                tracing::info!(path = %path.display(), "backup written");
                 state = BackupState {
-                    newest_ms: started_ms(&facts.path),
+                    newest_ms: started_ms(&path),
                     problem: String::new(),
                     shrunk,
                 };
@@ -339,7 +383,8 @@ pub(crate) async fn run(
             }
             Err(_) => return,
         }
-        if let Err(error) = fs::remove_file(&request)
+        if is_requested
+            && let Err(error) = fs::remove_file(&request)
             && error.kind() != std::io::ErrorKind::NotFound
         {
             tracing::error!(%error, "cannot remove the request for a backup");

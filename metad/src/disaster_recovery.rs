@@ -272,8 +272,9 @@ impl Survivor {
 
     /// The newest intact backup of a node whose log or state has this damage.
     fn from_own_backup(dir: &DataDir, node: &NodeFile, damage: String) -> Option<Self> {
-        let mut kept = backup::kept(dir.path()).ok()?.into_iter().rev();
+        let kept = backup::all_kept(dir.path()).ok()?.into_iter().rev();
         let path = kept
+            .filter_map(|path| backup::full_backup(&path).ok())
             .find(|path| backup::verify(path).is_ok_and(|facts| facts.cluster == node.cluster))?;
         Some(Self {
             state: SurvivorState::from_backup(&path).ok()?,

@@ -91,6 +91,11 @@ pub fn inspect(data: &Path) -> Result<Vec<Line>, NodeError> {
             facts.rows, facts.applied
         ))
     }));
+    lines.extend(files(
+        "differential backup",
+        backup::kept_changes(data),
+        describe_snapshot,
+    ));
     Ok(lines)
 }
 

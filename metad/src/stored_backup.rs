@@ -3,7 +3,7 @@
 //! replicated state. Most backups are differential. Damaged parts are not repaired: the leader writes a new full backup
 //! instead.
 
-mod differential;
+pub(crate) mod differential;
 mod fingerprint;
 mod outgoing;
 pub(crate) mod writer;

@@ -4,8 +4,8 @@
 use crate::label::StoredBackup;
 use crate::state::kv::{Pair, RowKey};
 use crate::state::row::PAGE_ROWS;
-use crate::state_machine::StateMachineError;
 use crate::state_machine::snapshot::{self, Meta, SnapshotRows};
+use crate::state_machine::{StateMachine, StateMachineError};
 use qsfs_disk::media::DiskMedia;
 use qsfs_zstor::id::Stream;
 use std::cmp::Ordering;
@@ -29,17 +29,20 @@ impl StoredBackup {
 /// The values that two files have under one key.
 type Values = [Option<Vec<u8>>; 2];
 
-/// Reads two files side by side.
-struct RowPairs {
-    files: [SnapshotRows; 2],
+/// Gives the next row in the order of the keys.
+type NextRow<'a> = &'a mut dyn FnMut() -> Result<Option<Pair>, StateMachineError>;
+
+/// Reads two sets of rows side by side.
+struct RowPairs<'a> {
+    sources: [NextRow<'a>; 2],
     next: [Option<Pair>; 2],
 }
 
-impl RowPairs {
+impl RowPairs<'_> {
     fn next_key(&mut self) -> Result<Option<(RowKey, Values)>, StateMachineError> {
-        for (next, file) in self.next.iter_mut().zip(&mut self.files) {
+        for (next, source) in self.next.iter_mut().zip(&mut self.sources) {
             if next.is_none() {
-                *next = file.next_row()?;
+                *next = source()?;
             }
         }
         let [first, second] = &mut self.next;
@@ -56,20 +59,20 @@ impl RowPairs {
     }
 }
 
-/// Writes the value that `combine` makes of each key of the two files, with the header of the second file.
+/// Writes the value that `combine` makes of each key of a file and of newer rows, with the header of these.
 fn write_combined(
-    [first, second]: [&Path; 2],
+    base: &Path,
+    (meta, newer): (&Meta, NextRow<'_>),
     to: &Path,
-    combine: impl Fn(Values) -> Option<Vec<u8>>,
+    mut combine: impl FnMut(Values) -> Option<Vec<u8>>,
 ) -> Result<(), StateMachineError> {
-    let (first, _) = SnapshotRows::open(&DiskMedia, first)?;
-    let (second, meta): (_, Meta) = SnapshotRows::open(&DiskMedia, second)?;
+    let (mut base, _) = SnapshotRows::open(&DiskMedia, base)?;
     let mut pairs = RowPairs {
-        files: [first, second],
+        sources: [&mut || base.next_row(), &mut || newer()],
         next: [None, None],
     };
     let mut read = Ok(());
-    snapshot::write_to(&DiskMedia, to, &meta, || {
+    snapshot::write_to(&DiskMedia, to, meta, || {
         let mut page = Vec::new();
         while read.is_ok() && page.len() < PAGE_ROWS {
             match pairs.next_key() {
@@ -87,18 +90,50 @@ fn write_combined(
     read
 }
 
-/// Writes the difference between a base and a newer backup. Blocking.
-pub(super) fn subtract(base: &Path, newer: &Path, to: &Path) -> Result<(), StateMachineError> {
-    write_combined([base, newer], to, |[old, new]| match new {
+fn difference([old, new]: Values) -> Option<Vec<u8>> {
+    match new {
         _ if old == new => None,
         Some(value) => Some([&[SET][..], &value].concat()),
         None => Some(vec![REMOVED]),
-    })
+    }
+}
+
+/// Writes the difference between a base and a newer backup. Blocking.
+pub(super) fn subtract(base: &Path, newer: &Path, to: &Path) -> Result<(), StateMachineError> {
+    let (mut rows, meta) = SnapshotRows::open(&DiskMedia, newer)?;
+    write_combined(base, (&meta, &mut || rows.next_row()), to, difference)
+}
+
+/// Like [`subtract`], for the present state. Returns the numbers of rows of the base and of the state.
+pub(crate) fn subtract_from_state(
+    base: &Path,
+    machine: &StateMachine,
+    to: &Path,
+) -> Result<[u64; 2], StateMachineError> {
+    let mut counts = [0; 2];
+    machine.copy(|meta, next_page| {
+        let mut page = Vec::new().into_iter();
+        let mut next_row = || {
+            if page.len() == 0 {
+                page = next_page()?.into_iter();
+            }
+            Ok(page.next())
+        };
+        write_combined(base, (meta, &mut next_row), to, |values| {
+            for (count, value) in counts.iter_mut().zip(&values) {
+                *count += u64::from(value.is_some());
+            }
+            difference(values)
+        })
+    })?;
+    Ok(counts)
 }
 
 /// Writes the backup from which [`subtract`] has made a difference. Blocking.
-pub(super) fn apply(base: &Path, difference: &Path, to: &Path) -> Result<(), StateMachineError> {
-    write_combined([base, difference], to, |[old, change]| match change {
+pub(crate) fn apply(base: &Path, difference: &Path, to: &Path) -> Result<(), StateMachineError> {
+    let (mut changes, meta) = SnapshotRows::open(&DiskMedia, difference)?;
+    let changes = (&meta, &mut (|| changes.next_row()) as NextRow<'_>);
+    write_combined(base, changes, to, |[old, change]| match change {
         Some(change) => change.strip_prefix(&[SET]).map(<[u8]>::to_vec),
         None => old,
     })

@@ -83,7 +83,9 @@ pub(crate) async fn run(command: BackupCommand, cluster: &ClusterChoice) -> anyh
                 key.display()
             ))
         }
-        BackupCommand::Verify { file } => print(&summary(&backup::verify_with_key(&file)?)),
+        BackupCommand::Verify { file } => print(&summary(&backup::verify_with_key(
+            &backup::full_backup(&file)?,
+        )?)),
         BackupCommand::Restore(arguments) => restore(arguments, cluster).await,
         BackupCommand::Recover { data, apply } => recover(data, apply, cluster).await,
         BackupCommand::Inspect { data } => {
@@ -129,7 +131,7 @@ fn loss_warning(applied: u64, time_ms: u64) -> String {
 }
 
 async fn restore(arguments: RestoreArguments, cluster: &ClusterChoice) -> anyhow::Result<()> {
-    let mut file = arguments.file.unwrap_or_default();
+    let mut file = backup::full_backup(&arguments.file.unwrap_or_default())?;
     let scratch = tempfile::Builder::new()
         .permissions(PermissionsExt::from_mode(0o700))
         .tempdir();

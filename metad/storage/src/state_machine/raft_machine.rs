@@ -91,7 +91,9 @@ impl StateMachine {
         self.copy(|meta, page| snapshot::write_to(&*self.shared.env.media, path, meta, page))
     }
 
-    fn copy<T>(
+    /// Gives `write` the header and the pages of the state, while entries are applied.
+    #[doc(hidden)]
+    pub fn copy<T>(
         &self,
         write: impl FnOnce(
             &Meta,
