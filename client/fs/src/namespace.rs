@@ -519,10 +519,16 @@ impl Namespace {
 
     /// Returns a consistent dump of all rows. Operations continue in the meantime.
     pub fn dump(&self) -> Result<RowDump, NamespaceError> {
+        self.dump_after(|| ()).map(|((), rows)| rows)
+    }
+
+    /// Like [`Self::dump`]. No operation runs between `first` and the state of the dump.
+    #[doc(hidden)]
+    pub fn dump_after<T>(&self, first: impl FnOnce() -> T) -> Result<(T, RowDump), NamespaceError> {
         let meta = self.lock_without_cut()?;
         self.table.flush()?;
         self.table.drop_former_values();
-        Ok(RowDump::new(&meta, &self.table))
+        Ok((first(), RowDump::new(&meta, &self.table)))
     }
 
     /// Begins to load a checkpoint. Until the load is finished, readers see the former state, and no operation may be

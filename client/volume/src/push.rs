@@ -26,6 +26,7 @@ mod release;
 pub(crate) mod reproduce;
 pub(crate) mod rewrites;
 pub mod spool;
+pub(crate) mod staged_checkpoint;
 mod taken_back;
 pub mod transfer;
 pub(crate) mod unfinished;
@@ -48,8 +49,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 pub use taken_back::{KnownRecords, TakenBack};
 use tokio::sync::{Notify, mpsc, oneshot, watch};
-use transfer::TransferContext;
-use worker::PushWorker;
+use transfer::{StoredStripe, TransferContext};
+use worker::{CheckpointAnswer, PushWorker};
 
 #[doc(hidden)]
 pub use crate::compat::push::*;
@@ -89,6 +90,8 @@ enum PushCommand {
     RetryNow(oneshot::Sender<()>),
     /// metad was restored from a backup and has only these records. Queue the local datafiles that it lacks again.
     TakeBack(KnownRecords, oneshot::Sender<TakenBack>),
+    /// Commit a stored checkpoint with the next journal.
+    Carry(Box<StoredStripe>, CheckpointAnswer),
 }
 
 /// The handle to the push task.

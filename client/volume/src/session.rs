@@ -19,6 +19,7 @@
 //! | `requests` | what commands and other machines ask for |
 //! | `snapshots` | snapshots and their schedule |
 
+mod checkpoints;
 pub(crate) mod damage;
 mod deferred_checkpoint;
 mod event_loop;

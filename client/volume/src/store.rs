@@ -261,8 +261,13 @@ impl LocalStore {
         };
         let age = Duration::from_millis(now_ms().saturating_sub(first_byte_ms));
         if self.backlog.seal_is_due(age, self.settings().push_interval) {
-            self.events.send(StoreEvent::SealDue);
+            self.ask_for_seal();
         }
+    }
+
+    /// Asks the event loop of the session for a seal.
+    pub(crate) fn ask_for_seal(&self) {
+        self.events.send(StoreEvent::SealDue);
     }
 
     /// Changes the settings, from the next datafile on.
@@ -397,7 +402,10 @@ impl LocalStore {
 
     /// Path of a sealed or pushed datafile.
     pub fn path_of(&self, file: &LocalFile) -> PathBuf {
-        self.dir.datafile(file.name)
+        match file.staged_in {
+            Some(_) => self.dir.part(file.name.id),
+            None => self.dir.datafile(file.name),
+        }
     }
 
     /// Reads and verifies bytes of a local data datafile. Returns `Ok(false)` if it is not local, or if it is committed

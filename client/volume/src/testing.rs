@@ -10,6 +10,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
 use qsfs_disk::media::SimMedia;
+use qsfs_link::Class;
 use qsfs_metad_state::internal::{FakeMetad, VolumeRows};
 use qsfs_proto::api::{
     Applied, Backend, BackendAddress, BackendFacts, ClusterSettings, FollowerReport, Intent,
@@ -72,6 +73,10 @@ pub struct World {
     pub records_gate: Arc<tokio::sync::RwLock<()>>,
     /// The same for the answers to releases.
     pub releases_gate: Arc<tokio::sync::RwLock<()>>,
+    /// Pieces that were stored as background traffic.
+    pub background_pieces: usize,
+    /// Further background traffic waits while that number has reached this one.
+    pub background_pieces_max: Option<usize>,
 }
 
 /// The volume's records in metad at the time of a backup.
@@ -657,6 +662,20 @@ impl PieceStore for FakeBackend {
             .pieces
             .insert((self.id, key.to_vec()), value);
         Ok(())
+    }
+
+    async fn set_as(&self, class: Class, key: &[u8], value: Bytes) -> Result<(), ClientError> {
+        let may_pass = || {
+            let mut world = self.world.lock();
+            let may_pass =
+                world.background_pieces < world.background_pieces_max.unwrap_or(usize::MAX);
+            world.background_pieces += usize::from(may_pass);
+            may_pass
+        };
+        while class == Class::Background && !may_pass() {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+        self.set(key, value).await
     }
 
     async fn delete(&self, key: &[u8]) -> Result<bool, ClientError> {

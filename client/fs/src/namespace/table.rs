@@ -158,6 +158,8 @@ struct TableInner {
     live_bytes: AtomicU64,
     /// Sum of the bytes that only snapshots refer to.
     held_bytes: AtomicU64,
+    /// How many rows were written or deleted since the table was opened.
+    changed_rows: AtomicU64,
     extent_hints: ExtentHints,
     damage: DamageMark,
 }
@@ -180,6 +182,7 @@ impl NamespaceTable {
             dir: dir.to_owned(),
             live_bytes: AtomicU64::new(base.sum(LIVE_KEYS)?),
             held_bytes: AtomicU64::new(base.sum(HELD_KEYS)?),
+            changed_rows: AtomicU64::default(),
             layers: RwLock::new(TableLayers {
                 active: Layer::new(),
                 active_bytes: 0,
@@ -256,6 +259,7 @@ impl NamespaceTable {
         let held_bytes = layers.sum_after(HELD_KEYS, &changes, self.held_bytes());
         self.shared.held_bytes.store(held_bytes, Ordering::Release);
         layers.leading_gap.fill(&changes);
+        (self.shared.changed_rows).fetch_add(changes.len() as u64, Ordering::Relaxed);
         for (key, value) in changes {
             layers.active_bytes += key.len() + value.as_ref().map_or(0, |value| value.len());
             let sum = sum_of(&key);
@@ -394,6 +398,12 @@ impl super::Namespace {
     /// Total size of the extents that only snapshots refer to.
     pub fn snapshot_bytes(&self) -> u64 {
         self.table.held_bytes()
+    }
+
+    /// How many rows operations have written or deleted since the namespace was opened. A replay does the same work.
+    #[doc(hidden)]
+    pub fn changed_rows(&self) -> u64 {
+        self.table.shared.changed_rows.load(Ordering::Relaxed)
     }
 }
 

@@ -124,8 +124,8 @@ impl TransferContext {
 
     /// Returns the geometry of a datafile if its push is to stay at home.
     pub(super) async fn geometry_at_home(&self, file: &LocalFile) -> Option<Geometry> {
-        // The copies of compaction replace data that is safe already.
-        if file.copies {
+        // Such a datafile replaces others that are safe already.
+        if file.has_nothing_new() {
             return None;
         }
         let backlog = self.store.backlog();

@@ -10,6 +10,9 @@
 //! A checkpoint is a meta datafile with the frames begin(sequence), rows, end(number of row frames). Like any meta
 //! datafile it is committed after all data that it refers to. The head's `recover_from` then moves to it.
 //!
+//! Later journals wait for such a checkpoint. So only a small one, or one that the volume needs, is taken this way. All
+//! others are staged, and uploaded in the background (`staged_checkpoint`).
+//!
 //! A checkpoint replaces the journals, so it is read back first, and must have the sum of the rows that they have made.
 
 use crate::store::LocalStore;
@@ -17,7 +20,7 @@ use crate::store::append::{
     KIND_CHECKPOINT_BEGIN, KIND_CHECKPOINT_END, KIND_CHECKPOINT_ROWS, meta_header,
 };
 use qsfs_disk::datafile::{Datafile, DatafileError, FrameView};
-use qsfs_fs::namespace::{DumpCheck, Namespace, NamespaceError, RowDump};
+use qsfs_fs::namespace::{DumpCheck, Namespace, NamespaceError};
 use qsfs_fs::store_api::StoreError;
 use qsfs_zstor::id::DatafileId;
 
@@ -33,6 +36,12 @@ pub(crate) const JOURNALS_MIN: u64 = 128;
 /// However small a journal is, it costs a record, a local file and some round trips at the start of a mount. That
 /// counts as much as this many bytes of a checkpoint.
 const JOURNAL_COST_BYTES: u64 = 512 << 10;
+/// Replaying a byte of a journal takes about as long as loading this many bytes of a checkpoint.
+const REPLAY_COST_FACTOR: u64 = 20;
+/// An operation that changes many rows has a short record. Each row counts like this many bytes of a journal.
+const ROW_JOURNAL_BYTES: u64 = 12;
+/// Journals below this size are replayed within a second.
+const QUICK_JOURNAL_BYTES: u64 = 4 << 20;
 
 /// Why no checkpoint was taken. The next seal tries again.
 #[derive(Debug, thiserror::Error)]
@@ -60,6 +69,17 @@ pub const fn due(journal_bytes: u64, last_checkpoint_bytes: u64) -> bool {
 /// Whether there are so many journals since the last checkpoint that they cost more than a new one.
 pub(crate) fn due_by_count(journals: u64, last_checkpoint_bytes: u64) -> bool {
     journals >= JOURNALS_MIN.max(last_checkpoint_bytes / JOURNAL_COST_BYTES)
+}
+
+/// Whether a new mount would spend more time on the journals than on the last checkpoint. That is worth a checkpoint
+/// only while the volume is at rest, because further work would outdate it at once.
+pub(crate) fn due_at_rest(
+    journal_bytes: u64,
+    changed_rows: u64,
+    last_checkpoint_bytes: u64,
+) -> bool {
+    journal_bytes.max(changed_rows.saturating_mul(ROW_JOURNAL_BYTES))
+        >= QUICK_JOURNAL_BYTES.max(last_checkpoint_bytes / REPLAY_COST_FACTOR)
 }
 
 /// Whether a checkpoint would take at most `room_bytes` once it is compressed.
@@ -109,7 +129,8 @@ fn dump(
     let rows = namespace.dump()?;
     let mut file = store.create_meta(id)?;
     let check = rows.check();
-    if let Err(error) = write(&mut file, rows).and_then(|()| read_back(store, id, &file, check)) {
+    let written = write(&mut file, rows.sequence(), rows);
+    if let Err(error) = written.and_then(|()| read_back(store, id, &file, check)) {
         let path = file.path().to_owned();
         drop(file);
         if let Err(error) = store.media().remove(&path) {
@@ -120,8 +141,12 @@ fn dump(
     Ok(file)
 }
 
-fn write(file: &mut Datafile, rows: RowDump) -> Result<(), CheckpointError> {
-    file.append(KIND_CHECKPOINT_BEGIN, &[&rows.sequence().to_le_bytes()])?;
+pub(super) fn write(
+    file: &mut Datafile,
+    sequence: u64,
+    rows: impl Iterator<Item = Result<Vec<u8>, NamespaceError>>,
+) -> Result<(), CheckpointError> {
+    file.append(KIND_CHECKPOINT_BEGIN, &[&sequence.to_le_bytes()])?;
     let mut batches = 0_u64;
     for batch in rows {
         file.append(KIND_CHECKPOINT_ROWS, &[&batch?])?;
@@ -131,7 +156,7 @@ fn write(file: &mut Datafile, rows: RowDump) -> Result<(), CheckpointError> {
     Ok(())
 }
 
-fn read_back(
+pub(super) fn read_back(
     store: &LocalStore,
     id: DatafileId,
     file: &Datafile,
@@ -160,6 +185,15 @@ mod tests {
         assert!(!due(JOURNAL_BYTES_MIN, JOURNAL_BYTES_MIN));
         assert!(due(LONG_JOURNAL_BYTES, 4 * LONG_JOURNAL_BYTES));
         assert!(!due(LONG_JOURNAL_BYTES, 5 * LONG_JOURNAL_BYTES));
+    }
+
+    #[test]
+    fn a_volume_at_rest_gets_a_checkpoint_if_its_journals_cost_more_than_the_last_one() {
+        assert!(!due_at_rest(QUICK_JOURNAL_BYTES - 1, 1_000, 0));
+        assert!(due_at_rest(127 << 20, 0, 45 << 20));
+        assert!(!due_at_rest(10 << 20, 0, 214 << 20));
+        // The removal of a large snapshot.
+        assert!(due_at_rest(100_000, 4_000_000, 214 << 20));
     }
 
     #[test]

@@ -150,11 +150,15 @@ pub(crate) fn encode_paced(
     let groups = chunks.div_ceil(group_chunks);
     let header_bytes = ObjectHeader::encoded_len(chunks) as u64;
     let tags = u64::from(chunks) * TAG_BYTES as u64;
-    let spool = Spool::new(
-        store.media(),
-        &store.dir().spool(),
-        header_bytes + file.bytes + tags,
-    );
+    let spool = match file.staged_in {
+        // The memory is for the other pushes, which go on meanwhile.
+        Some(_) => Spool::in_file(store.media(), &store.dir().spool()),
+        None => Spool::new(
+            store.media(),
+            &store.dir().spool(),
+            header_bytes + file.bytes + tags,
+        ),
+    };
     let spool = spool.map_err(EncodeError::Spool)?;
     let plain = PlainReader { store, file };
     let sealer = ChunkSealer::new(key, ids, chunk_bytes);

@@ -20,6 +20,10 @@ impl InterruptedUploads {
         }
     }
 
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.lock().is_empty()
+    }
+
     pub(super) fn take(&self, datafile: DatafileId) -> Option<Upload> {
         self.0.lock().remove(&datafile)
     }

@@ -10,6 +10,8 @@
 //! Invariants:
 //! - A meta datafile is committed only after every data datafile up to its barrier, and in the order of ids.
 //! - The head moves with the commit of a meta datafile. It never goes back, unless metad was restored from a backup.
+//! - A checkpoint that was stored in the background is no part of the queue. It is committed together with a later
+//!   journal, so `recover_from` never moves without the head.
 //! - At most `transfers_max` transfers and one commit run at a time.
 //! - With `Lifecycle::oldest_first`, a transfer begins only when transfers of older datafiles are nearly done.
 //! - A datafile leaves the queue only when it is committed. A fenced writer starts nothing more.
@@ -143,11 +145,21 @@ struct QueueEntry {
     nearly_stored: bool,
 }
 
+/// A stored checkpoint that waits for the commit of the next journal.
+#[derive(Debug, Clone, Copy)]
+struct CarriedCheckpoint {
+    id: DatafileId,
+    /// Journals then go on without it. It is kept until one of them is committed, because an earlier commit whose
+    /// answer was lost may still arrive.
+    is_refused: bool,
+}
+
 /// The queue of one writer.
 #[derive(Debug, Clone)]
 pub struct Lifecycle {
     entries: BTreeMap<DatafileId, QueueEntry>,
     head: Head,
+    carried: Option<CarriedCheckpoint>,
     transfers_max: usize,
     oldest_first: bool,
     fenced: bool,
@@ -159,6 +171,7 @@ impl Lifecycle {
         Self {
             entries: BTreeMap::new(),
             head,
+            carried: None,
             transfers_max,
             oldest_first: false,
             fenced: false,
@@ -186,6 +199,26 @@ impl Lifecycle {
         transfers_max > std::mem::replace(&mut self.transfers_max, transfers_max)
     }
 
+    /// Has a checkpoint, whose shards are stored, committed together with the next journal.
+    pub(crate) const fn carry(&mut self, id: DatafileId) {
+        self.carried = Some(CarriedCheckpoint {
+            id,
+            is_refused: false,
+        });
+    }
+
+    /// Whether a checkpoint still waits for its commit.
+    pub(crate) const fn is_carrying(&self) -> bool {
+        self.carried.is_some()
+    }
+
+    /// Lets journals go on without the carried checkpoint, if it is one of these datafiles.
+    pub(crate) fn refuse_carried(&mut self, datafiles: &[DatafileId]) {
+        if let Some(carried) = &mut self.carried {
+            carried.is_refused |= datafiles.contains(&carried.id);
+        }
+    }
+
     /// The head as last committed by this writer.
     pub const fn head(&self) -> Head {
         self.head
@@ -208,6 +241,7 @@ impl Lifecycle {
             PushEvent::Sealed(file) => self.add(file),
             PushEvent::Restored { head, again } => {
                 self.head = head;
+                self.carried = None;
                 again.into_iter().for_each(|file| self.add(file));
             }
             PushEvent::Encoded(id) => self.set(&[id], Phase::Storing),
@@ -222,6 +256,7 @@ impl Lifecycle {
                 });
             }
             PushEvent::CommitRefused(batch) => {
+                self.refuse_carried(&batch);
                 self.failed(now_ms, &batch, |not_before_ms| Phase::Sealed {
                     not_before_ms,
                 });
@@ -295,6 +330,10 @@ impl Lifecycle {
         let before = self.head;
         let mut dead = Vec::new();
         let mut done = Vec::new();
+        if let Some(carried) = self.carried.take_if(|carried| batch.contains(&carried.id)) {
+            self.head.recover_from = self.head.recover_from.max(carried.id);
+            done.push(carried.id);
+        }
         for id in batch {
             let Some(entry) = self.entries.remove(id) else {
                 continue;
@@ -303,6 +342,9 @@ impl Lifecycle {
             if entry.file.stream == Stream::Meta {
                 self.head = self.head_after(&entry.file);
                 dead.extend(entry.file.dead);
+                let recover_from = self.head.recover_from;
+                self.carried
+                    .take_if(|carried| carried.is_refused || carried.id < recover_from);
             }
         }
         if !done.is_empty() {
@@ -321,7 +363,7 @@ impl Lifecycle {
         Head {
             datafile: self.head.datafile.max(meta.id),
             recover_from: if first {
-                meta.id
+                self.head.recover_from.max(meta.id)
             } else {
                 self.head.recover_from
             },
@@ -369,7 +411,7 @@ impl Lifecycle {
                 _ => false,
             };
             if unknown.iter().all(due) {
-                let mut batch = Vec::new();
+                let mut batch = Vec::from_iter(self.carried.map(|carried| carried.id));
                 for entry in unknown {
                     entry.phase = Phase::Asking {
                         not_before_ms: 0,
@@ -420,10 +462,18 @@ impl Lifecycle {
             return None;
         }
         let id = meta.file.id;
-        let head = self.head_after(&meta.file);
+        let mut head = self.head_after(&meta.file);
+        let mut batch = vec![id];
+        if let Some(carried) = self.carried
+            && !carried.is_refused
+            && (head.recover_from.next()..id).contains(&carried.id)
+        {
+            head.recover_from = carried.id;
+            batch.insert(0, carried.id);
+        }
         self.set(&[id], Phase::Committing);
         Some(PushAction::Commit {
-            batch: vec![id],
+            batch,
             head: Some(head),
         })
     }

@@ -211,3 +211,48 @@ fn waits_double_and_end_at_the_longest() {
     assert_eq!(waits_ms[1], 2 * BACKOFF_FIRST_MS);
     assert_eq!(waits_ms[40], BACKOFF_MAX_MS);
 }
+
+/// Returns a queue whose journal 9 is being committed together with the checkpoint 5.
+fn carrying() -> (Lifecycle, Vec<DatafileId>) {
+    let head = |datafile, recover_from| Head {
+        datafile: DatafileId(datafile),
+        recover_from: DatafileId(recover_from),
+    };
+    let mut core = Lifecycle::new(head(7, 1), 2);
+    core.carry(DatafileId(5));
+    assert_eq!((core.step(0, PushEvent::Tick), core.waiting()), (vec![], 0));
+    core.step(0, PushEvent::Sealed(meta(9, 0, false)));
+    let batch = vec![DatafileId(5), DatafileId(9)];
+    let commit = PushAction::Commit {
+        batch: batch.clone(),
+        head: Some(head(9, 5)),
+    };
+    assert_eq!(core.step(0, PushEvent::Stored(DatafileId(9))), [commit]);
+    (core, batch)
+}
+
+#[test]
+fn a_journal_goes_on_without_a_checkpoint_that_was_refused() {
+    let (mut core, batch) = carrying();
+    core.step(0, PushEvent::CommitRefused(batch));
+    core.step(BACKOFF_MAX_MS, PushEvent::Tick);
+    let actions = core.step(BACKOFF_MAX_MS, PushEvent::Stored(DatafileId(9)));
+    assert!(
+        matches!(&actions[..], [PushAction::Commit { batch, .. }] if *batch == [DatafileId(9)])
+    );
+    core.step(BACKOFF_MAX_MS, PushEvent::Committed(vec![DatafileId(9)]));
+    assert_eq!((core.head().recover_from.0, core.is_carrying()), (1, false));
+}
+
+/// metad refuses every later head of a writer that has missed such a commit.
+#[test]
+fn a_refused_checkpoint_counts_if_an_earlier_commit_of_it_has_arrived() {
+    let (mut core, batch) = carrying();
+    core.refuse_carried(&batch);
+    core.step(0, PushEvent::CommitUnknown(vec![DatafileId(9)]));
+    let actions = core.step(BACKOFF_MAX_MS, PushEvent::Tick);
+    assert_eq!(actions, [PushAction::Ask(batch.clone())]);
+    let present = batch.iter().copied().collect();
+    core.step(BACKOFF_MAX_MS, PushEvent::Answered { batch, present });
+    assert_eq!((core.head().recover_from.0, core.is_carrying()), (5, false));
+}

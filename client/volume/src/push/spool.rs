@@ -38,6 +38,10 @@ impl Spool {
         if bytes <= MEMORY_BYTES_MAX {
             return Ok(Self::Memory(RwLock::default()));
         }
+        Self::in_file(media, dir)
+    }
+
+    pub(super) fn in_file(media: &Arc<dyn Media>, dir: &Path) -> io::Result<Self> {
         media.create_dir_all(dir)?;
         let path = dir.join(format!(
             "{}-{}",

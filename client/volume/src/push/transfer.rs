@@ -5,8 +5,8 @@
 
 use super::encode::{EncodeError, encode_paced};
 use super::interrupted::InterruptedUploads;
-use super::unfinished;
 use super::upload::{Conditions, Upload, UploadRoute};
+use super::{staged_checkpoint, unfinished};
 use crate::backends::Backends;
 use crate::cluster::Cluster;
 use crate::lease::HeldEpoch;
@@ -20,7 +20,7 @@ use qsfs_disk::memory_errors;
 use qsfs_proto::api::MetadError;
 use qsfs_zstor::codec::{MemoryError, ObjectIds, PIECE_BYTES, Stripe, StripeError};
 use qsfs_zstor::id::{BackendId, Salt, Stream, VolumeId};
-use qsfs_zstor::internal::{names_geometry, place_names};
+use qsfs_zstor::internal::{ObjectSum, names_geometry, place_names};
 use qsfs_zstor::key::VolumeKey;
 use qsfs_zstor::placement::narrowed_geometry;
 use qsfs_zstor::policy::{Geometry, Policy};
@@ -80,6 +80,14 @@ impl TransferError {
         matches!(self, Self::Encode(EncodeError::Memory(_)))
     }
 
+    /// Whether the local disk is the cause.
+    pub(super) const fn is_local(&self) -> bool {
+        matches!(
+            self,
+            Self::Encode(EncodeError::Local(_) | EncodeError::Spool(_)) | Self::Spool(_)
+        )
+    }
+
     /// Reports the error if bytes have changed in memory, and returns whether they have.
     pub(super) fn note_memory_error(&self) -> bool {
         let Self::Encode(EncodeError::Memory(error)) = self else {
@@ -130,14 +138,14 @@ impl TransferContext {
         *self.policy.lock()
     }
 
-    /// Returns whether the push of this datafile should pause in favour of programs. It should if compaction wrote the
-    /// datafile and programs are using the mount, unless other datafiles wait to be pushed or space is low.
+    /// Returns whether the push of this datafile should pause in favour of programs. It should if the datafile has
+    /// nothing new and programs are using the mount, unless other datafiles wait to be pushed or space is low.
     pub(super) fn may_pause(&self, file: &LocalFile) -> bool {
         let space = || {
             self.backends
                 .volume_space(&self.store, self.policy().geometry)
         };
-        file.copies
+        file.has_nothing_new()
             && self.store.is_in_use()
             && self.store.queued_bytes() == 0
             && !space().is_some_and(VolumeSpace::is_low)
@@ -299,13 +307,29 @@ async fn begin(
     geometry: Geometry,
 ) -> Result<Upload, TransferError> {
     unfinished::abandon_earlier(context, file.name.id).await?;
+    let salt = Salt::random(&mut os_rng());
+    let (upload, sum) = encode(context, file, geometry, salt).await?;
+    if file.staged_in.is_some() {
+        staged_checkpoint::note_upload(context, salt, sum);
+    }
+    Ok(upload)
+}
+
+/// Returns the upload of a datafile, and the sum of its object. No piece may be sent unless the salt is new, or the
+/// object is the same as before.
+pub(super) async fn encode(
+    context: &TransferContext,
+    file: &Arc<LocalFile>,
+    geometry: Geometry,
+    salt: Salt,
+) -> Result<(Upload, ObjectSum), TransferError> {
     let conditions = Conditions::of(context);
     let ids = ObjectIds {
         volume: context.volume,
         stream: file.name.stream,
         datafile: file.name.id,
-        epoch: conditions.epoch,
-        salt: Salt::random(&mut os_rng()),
+        epoch: file.staged_in.unwrap_or(conditions.epoch),
+        salt,
     };
     if context.key.lock().repair() {
         memory_errors::note(&"a copy of a key changed");
@@ -327,5 +351,6 @@ async fn begin(
         };
         tokio::task::spawn_blocking(encode).await??
     };
-    Ok(Upload::new(stripe, object.spool, object.sum, conditions))
+    let upload = Upload::new(stripe, object.spool, object.sum, conditions);
+    Ok((upload, object.sum))
 }

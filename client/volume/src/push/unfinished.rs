@@ -41,15 +41,18 @@ pub(super) async fn note(store: &LocalStore, datafile: DatafileId, tried: &[Enco
     }
 }
 
+/// Returns the placements in the note about a datafile.
+pub(super) async fn tried(store: &LocalStore, datafile: DatafileId) -> Vec<EncodingRecord> {
+    let noted = tokio::fs::read(path(store, datafile)).await;
+    serde_json::from_slice(&noted.unwrap_or_default()).unwrap_or_default()
+}
+
 /// Asks metad to delete what an earlier push of this datafile has stored. Fails if metad does not answer.
 pub(super) async fn abandon_earlier(
     context: &TransferContext,
     datafile: DatafileId,
 ) -> Result<(), MetadError> {
-    let noted = tokio::fs::read(path(&context.store, datafile))
-        .await
-        .unwrap_or_default();
-    let records: Vec<EncodingRecord> = serde_json::from_slice(&noted).unwrap_or_default();
+    let records = tried(&context.store, datafile).await;
     if records.is_empty() || may_lack_records(context.cluster.as_ref()) {
         return Ok(());
     }
@@ -85,13 +88,15 @@ pub(crate) fn forget_others(store: &LocalStore) {
             .to_str()
             .and_then(|name| u64::from_str_radix(name, 16).ok());
         let file = id.and_then(|id| store.catalog().get(DatafileId(id)));
-        if file.is_none_or(|file| file.name.stage == Stage::Pushed) {
+        let is_staged =
+            id.is_some_and(|id| store.media().exists(&store.dir().part(DatafileId(id))));
+        if !is_staged && file.is_none_or(|file| file.name.stage == Stage::Pushed) {
             remove(note.path());
         }
     }
 }
 
-fn remove(path: PathBuf) {
+pub(super) fn remove(path: PathBuf) {
     match std::fs::remove_file(&path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => {
             tracing::warn!(path = %path.display(), %error, "cannot remove the note about a push");

@@ -5,7 +5,8 @@
 //! chosen for its shard; the other shards are kept.
 //!
 //! Copies that compaction has made hold only data that is committed already. While programs use the mount, they are
-//! pushed piece by piece with pauses and as background traffic, unless something waits for them.
+//! pushed piece by piece with pauses and as background traffic, unless something waits for them. A staged
+//! checkpoint is background traffic at all times.
 
 use super::at_home::HomeDisks;
 use super::spool::{GROUP_BUFFERS, Spool};
@@ -44,7 +45,7 @@ const STALLED_AFTER: Duration = Duration::from_secs(2);
 const TURN_MAX: Duration = Duration::from_millis(20);
 /// Age limit of an upload. Agents delete pieces without a record after two days at the earliest, so an older upload may
 /// have lost some pieces.
-const AGE_MAX: Duration = Duration::from_secs(36 * 3600);
+pub(super) const AGE_MAX: Duration = Duration::from_secs(36 * 3600);
 /// An upload that has tried this many placements restarts from the beginning, which deletes the pieces that these
 /// placements have left on the backends.
 const TRIED_MAX: usize = 4 * PLACEMENTS_MAX;
@@ -101,6 +102,10 @@ impl<'a> UploadRoute<'a> {
         self.local
             .is_some_and(|(context, file)| context.may_pause(file))
     }
+
+    fn is_background(self) -> bool {
+        self.local.is_some_and(|(_, file)| file.staged_in.is_some()) || self.may_pause()
+    }
 }
 
 /// An encoded datafile on its way to the backends.
@@ -110,6 +115,8 @@ pub(super) struct Upload {
     pub(super) stays_at_home: bool,
     /// When the upload began. This is wall-clock time, because that clock also advances while the machine sleeps.
     begun: SystemTime,
+    /// Whether an earlier process has begun the upload, so that only the backends know which pieces have arrived.
+    is_resumed: bool,
     stripe: Stripe,
     encoder: Arc<ProvenEncoder>,
     spool: Arc<Spool>,
@@ -145,6 +152,7 @@ impl Upload {
             conditions,
             stays_at_home: false,
             begun: SystemTime::now(),
+            is_resumed: false,
             stripe,
             encoder: Arc::new(ProvenEncoder::new(stripe, sum)),
             spool: Arc::new(spool),
@@ -156,6 +164,13 @@ impl Upload {
                 silent: BTreeSet::new(),
             }),
         }
+    }
+
+    /// Continues the upload of the same object by an earlier process, which has tried these placements.
+    pub(super) fn resume(&mut self, begun: SystemTime, tried: Vec<EncodingRecord>) {
+        self.begun = begun;
+        self.is_resumed = true;
+        self.progress.lock().tried = tried;
     }
 
     pub(super) fn geometry(&self) -> Geometry {
@@ -176,7 +191,7 @@ impl Upload {
     }
 
     pub(super) fn has_stored_pieces(&self) -> bool {
-        !self.progress.lock().stored.is_empty()
+        self.is_resumed || !self.progress.lock().stored.is_empty()
     }
 
     /// Returns false if the upload should restart from the beginning, so that the space of the pieces stored so far is
@@ -224,7 +239,7 @@ impl Upload {
             let backends = record.shards.iter().map(|shard| shard.backend).enumerate();
             let rows = |shard, backend| {
                 if is_usable(backend) {
-                    self.rows_on(shard, backend)
+                    self.rows_on(shard, backend) + usize::from(self.is_resumed)
                 } else {
                     0
                 }
@@ -590,7 +605,7 @@ impl Attempt<'_> {
     /// Large datafiles are sent one after the other. Otherwise their pieces would alternate on the disks, and a reader
     /// of one would pass over the other. An upload that makes no progress is not waited for.
     async fn wait_for_turn_to_send(&self) -> Option<OwnedMutexGuard<()>> {
-        if self.upload.encoder.rows() < LARGE_ROWS || self.route.may_pause() {
+        if self.upload.encoder.rows() < LARGE_ROWS || self.route.is_background() {
             return None;
         }
         let mut turn = std::pin::pin!(Arc::clone(&self.route.backends.sending).lock_owned());
@@ -675,7 +690,7 @@ impl Attempt<'_> {
                 let (backend, memory) = (backends[shard], Arc::clone(&memory));
                 let is_last_try = is_second_try || pass.doubted.lock().contains(&shard);
                 let store = async move {
-                    let stored = self.store_piece(piece, backend, memory, is_last_try);
+                    let stored = self.store_piece((piece, row), backend, memory, is_last_try);
                     match self.paced(stored).await {
                         Ok(()) => {
                             pass.doubted.lock().remove(&shard);
@@ -718,7 +733,7 @@ impl Attempt<'_> {
 
     async fn store_piece(
         &self,
-        piece: EncodedPiece,
+        (piece, row): (EncodedPiece, u32),
         backend: BackendId,
         memory: Arc<OwnedSemaphorePermit>,
         is_last_try: bool,
@@ -730,7 +745,14 @@ impl Attempt<'_> {
         };
         let client = backends.client(backend).await.ok_or_else(unknown)?;
         let (key, bytes) = (piece.header.key().to_bytes(), piece.value.len());
-        let class = if self.route.may_pause() {
+        // The last row is always sent, because its answer proves that the earlier ones are durable too.
+        if self.upload.is_resumed
+            && row + 1 < self.upload.encoder.rows()
+            && matches!(client.exists(&key).await, Ok(true))
+        {
+            return Ok(());
+        }
+        let class = if self.route.is_background() {
             Class::Background
         } else {
             Class::Push

@@ -6,7 +6,8 @@ use super::interrupted::InterruptedUploads;
 use super::lifecycle::{Lifecycle, PushAction, PushEvent, Sealed};
 use super::meter::{PushMeter, SMALL_TRANSFERS_MAX};
 use super::transfer::{StoredStripe, TransferContext, TransferError, transfer_or_continue};
-use super::{COMMIT_DEADLINE, PushCommand, PushStatus, TRANSFERS_MAX, release, unfinished};
+use super::{COMMIT_DEADLINE, PushCommand, PushStatus, TRANSFERS_MAX};
+use super::{release, staged_checkpoint, unfinished};
 use qsfs_proto::api::{Head, MetadError, Mutation};
 use qsfs_proto::clock::millis;
 use qsfs_zstor::codec::MemoryError;
@@ -16,7 +17,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
-use tokio::sync::{Notify, mpsc, watch};
+use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
 use tracing::{Instrument, Span};
 
@@ -60,6 +61,9 @@ struct StoredDatafile {
     span: Span,
 }
 
+/// Gets a message when a staged checkpoint is committed, and is dropped if it will not be.
+pub(super) type CheckpointAnswer = oneshot::Sender<()>;
+
 /// How a record that metad has relates to a datafile that this writer wants to commit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum RecordOrigin {
@@ -82,6 +86,8 @@ pub(super) struct PushWorker {
     /// The salts of earlier stripes of the datafiles in `stored`. The commit of such a stripe may have reached metad
     /// late.
     former_salts: BTreeMap<DatafileId, Vec<Salt>>,
+    /// The staged checkpoint among the datafiles in `stored`.
+    carried: Option<(DatafileId, CheckpointAnswer)>,
     interrupted: Arc<InterruptedUploads>,
     /// The last error of each datafile that is not committed.
     errors: BTreeMap<DatafileId, String>,
@@ -115,6 +121,7 @@ impl PushWorker {
             core: Lifecycle::new(head, TRANSFERS_MAX).oldest_first(),
             stored: BTreeMap::new(),
             former_salts: BTreeMap::new(),
+            carried: None,
             interrupted: Arc::default(),
             errors: BTreeMap::new(),
             status,
@@ -170,6 +177,7 @@ impl PushWorker {
                     PushCommand::TakeBack(known, answer) => {
                         let _ = answer.send(self.take_back(known).await);
                     }
+                    PushCommand::Carry(stripe, answer) => self.carry(*stripe, answer),
                 },
                 () = sleep => {
                     self.wake_at = None;
@@ -236,6 +244,26 @@ impl PushWorker {
             self.step(PushEvent::Sealed(sealed)).await;
         }
         self.publish();
+    }
+
+    fn carry(&mut self, stripe: StoredStripe, answer: CheckpointAnswer) {
+        let datafile = stripe.record.datafile;
+        let stored = StoredDatafile {
+            twin: Box::new(stripe.record.clone()),
+            stripe,
+            span: tracing::warn_span!("push", volume = %self.context.volume, %datafile),
+        };
+        self.forget_carried();
+        self.stored.insert(datafile, stored);
+        self.carried = Some((datafile, answer));
+        self.core.carry(datafile);
+    }
+
+    fn forget_carried(&mut self) {
+        if let Some((id, _)) = self.carried.take() {
+            self.stored.remove(&id);
+            self.errors.remove(&id);
+        }
     }
 
     fn now_ms(&self) -> u64 {
@@ -317,7 +345,7 @@ impl PushWorker {
                     self.context.epoch.renew_now();
                     self.look_at_store().await;
                 }
-                RecordOrigin::Other => {}
+                RecordOrigin::Other => self.core.refuse_carried(&[record.datafile]),
             }
         }
         self.step(PushEvent::Answered { batch, present }).await;
@@ -368,6 +396,9 @@ impl PushWorker {
                     self.wake_at = Some(self.started + Duration::from_millis(at_ms))
                 }
             }
+        }
+        if !self.core.is_carrying() {
+            self.forget_carried();
         }
         self.publish();
     }
@@ -497,7 +528,12 @@ impl PushWorker {
         let saved = records.clone();
         let context = Arc::clone(&self.context);
         let ids = batch.to_vec();
+        let carried = self.carried.take_if(|(id, _)| batch.contains(id));
+        let checkpoint = carried.as_ref().map(|(id, _)| *id);
         let marked = tokio::task::spawn_blocking(move || {
+            if let Some(record) = saved.iter().find(|one| Some(one.datafile) == checkpoint) {
+                staged_checkpoint::put_in_place(&context.store, record);
+            }
             unfinished::forget(&context.store, &ids);
             // Save the records before `mark_pushed` allows evicting the local copies.
             if let Err(error) = context.saved_records.add(&saved) {
@@ -510,6 +546,9 @@ impl PushWorker {
             tracing::warn!(datafiles = ?batch, %error, "cannot mark datafiles as committed");
         }
         self.listener.evictable(&records);
+        if let Some((_, answer)) = carried {
+            let _ = answer.send(());
+        }
         if !degraded.is_empty() {
             self.status.send_modify(|status| {
                 Arc::make_mut(&mut status.below_policy).extend(degraded);

@@ -8,7 +8,7 @@ use super::{CopyCheck, state_file, verify_pushed};
 use crate::error::MountError;
 use crate::fetch::{FetchError, Fetcher};
 use crate::store::append::{KIND_CHECKPOINT_BEGIN, meta_header};
-use crate::store::layout::{DatafileName, Stage, StateDir};
+use crate::store::layout::{DatafileName, PART_SUFFIX, Stage, StateDir};
 use qsfs_disk::datafile::Datafile;
 use qsfs_disk::media::{Media, MediaFile, OpenMode};
 use qsfs_link::Class;
@@ -16,12 +16,10 @@ use qsfs_proto::api::Volume;
 use qsfs_proto::units;
 use qsfs_zstor::id::{DatafileId, Stream};
 use qsfs_zstor::record::EncodingRecord;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::runtime::{Handle, RuntimeFlavor};
 
-const PART_SUFFIX: &str = ".part";
 /// Bytes that are fetched at once.
 const FETCH_BYTES: u32 = 4 << 20;
 /// The header of a datafile and the first frame of a checkpoint are within this many bytes.
@@ -37,11 +35,6 @@ pub(crate) const fn pushed_meta(id: DatafileId) -> DatafileName {
     }
 }
 
-pub(super) fn part_path(dir: &StateDir, id: DatafileId) -> PathBuf {
-    dir.datafiles()
-        .join(pushed_meta(id).file_name() + PART_SUFFIX)
-}
-
 /// Removes the parts of meta datafiles that a checkpoint has replaced. A failure only wastes space until the next call.
 pub(crate) fn remove_parts_before(media: &Arc<dyn Media>, dir: &StateDir, checkpoint: DatafileId) {
     let names = media.list(&dir.datafiles()).unwrap_or_default();
@@ -49,7 +42,7 @@ pub(crate) fn remove_parts_before(media: &Arc<dyn Media>, dir: &StateDir, checkp
         .iter()
         .filter_map(|name| DatafileName::parse(name.strip_suffix(PART_SUFFIX)?));
     for part in parts.filter(|part| part.id < checkpoint) {
-        let _ = media.remove(&part_path(dir, part.id));
+        let _ = media.remove(&dir.part(part.id));
     }
 }
 
@@ -95,7 +88,7 @@ impl<'a> MetaDownload<'a> {
                     reason,
                 },
             })?;
-        let path = part_path(dir, id);
+        let path = dir.part(id);
         let open = || -> std::io::Result<_> {
             if !media.exists(&path) {
                 return Ok((media.open(&path, OpenMode::CreateNew)?, 0));
@@ -124,7 +117,7 @@ impl<'a> MetaDownload<'a> {
     }
 
     fn failed(&self, step: &'static str) -> impl Fn(std::io::Error) -> MountError + use<> {
-        let path = part_path(self.dir, self.id);
+        let path = self.dir.part(self.id);
         move |source| state_file(step, &path, &source)
     }
 
@@ -141,7 +134,7 @@ impl<'a> MetaDownload<'a> {
             // Damage shows again when the whole datafile is verified.
             let _ = Datafile::inspect(
                 self.media,
-                &part_path(self.dir, self.id),
+                &self.dir.part(self.id),
                 meta_header(self.id),
                 &mut |frame| {
                     if frame.kind == KIND_CHECKPOINT_BEGIN {
@@ -182,7 +175,7 @@ impl<'a> MetaDownload<'a> {
     /// Fetches the rest, verifies the datafile, and gives it its name.
     pub(crate) async fn finish(mut self, class: Class) -> Result<(), MountError> {
         self.fetch_until(self.all_bytes, class).await?;
-        let path = part_path(self.dir, self.id);
+        let path = self.dir.part(self.id);
         on_disk(|| {
             self.part.sync_data().map_err(self.failed("sync"))?;
             let pushed = (self.id, self.all_bytes);

@@ -5,7 +5,6 @@
 //! same id. Only the process that created a datafile appends to it, so two datafiles with the same id and size are the
 //! same. All calls block.
 
-use super::download::part_path;
 use super::replay::{MetaDatafile, checkpoint_in, visit};
 use super::state_file;
 use crate::error::MountError;
@@ -53,7 +52,7 @@ impl<'a> LocalHistory<'a> {
             return self.is_same(local, head) || self.is_damaged_copy(local);
         }
         let mut older = self.metas().filter(|name| name.id < head.datafile);
-        if began_anew == 0 || self.media.exists(&part_path(self.dir, head.datafile)) {
+        if began_anew == 0 || self.media.exists(&self.dir.part(head.datafile)) {
             // Without a restore, or if the head was being fetched, only its local copy can be missing.
             return older.all(|name| name.stage == Stage::Pushed);
         }

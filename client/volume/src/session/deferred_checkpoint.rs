@@ -38,6 +38,10 @@ impl DeferredCheckpoint {
         self.0.borrow().as_ref().map(|record| record.plain_bytes)
     }
 
+    pub(super) fn is_missing(&self, id: DatafileId) -> bool {
+        (self.0.borrow().as_ref()).is_some_and(|record| record.datafile == id)
+    }
+
     fn end(&self, id: DatafileId) {
         self.0
             .send_if_modified(|missing| missing.take_if(|record| record.datafile == id).is_some());

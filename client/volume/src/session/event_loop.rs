@@ -130,6 +130,11 @@ impl JobSchedule {
                 ];
                 jobs.extend(routine.should_push.then_some(Run(MountJob::Seal)));
                 jobs.extend(routine.may_compact.then_some(Run(MountJob::Compact)));
+                jobs.extend(
+                    routine
+                        .has_come_to_rest
+                        .then_some(Run(MountJob::Checkpoint)),
+                );
                 jobs
             }
             MountEvent::Ended(job) => {
@@ -188,6 +193,9 @@ impl EventLoop {
         let is_short = count > 0 && backends.is_short_of_room(self.context.policy().geometry);
         let mut work = resting.step(count, is_short, Instant::now());
         work.should_push = work.should_push && self.mount.store.at_risk().bytes > 0;
+        work.has_come_to_rest = self
+            .mount
+            .has_come_to_rest(work.may_compact, Instant::now());
         work
     }
 
@@ -284,7 +292,7 @@ async fn run(
         MountJob::TidyCache if mount.role.get() == Role::Offline => {}
         MountJob::TidyCache => mount.cache.tidy(mount.filesystem.namespace(), &cancelled),
         MountJob::Seal => mount.seal(),
-        MountJob::Checkpoint => mount.take_due_checkpoint(),
+        MountJob::Checkpoint => mount.take_due_checkpoint(&cancelled),
         MountJob::Snapshots => mount.keep_snapshots(&cancelled),
         MountJob::Compact => mount.compact(&cancelled),
         MountJob::Refresh => mount.store.retry_unreadable(),

@@ -405,7 +405,7 @@ impl Follower {
             });
         }
         if volume.head.datafile <= self.head {
-            return Ok(());
+            return self.defer_late_checkpoint(volume).await;
         }
         let store = Arc::clone(&self.context.store);
         if !store.catalog().at(Stream::Meta, Stage::Sealed).is_empty() {
@@ -444,7 +444,28 @@ impl Follower {
         block_in_place(|| {
             drop_replaced(&store, checkpoint);
             self.receiver().end_if_empty()
-        })
+        })?;
+        self.defer_late_checkpoint(volume).await
+    }
+
+    /// Has the checkpoint of the head fetched, if it was committed after later journals that were applied already.
+    async fn defer_late_checkpoint(&self, volume: &Volume) -> Result<(), MountError> {
+        let id = volume.head.recover_from;
+        let journals = || self.context.store.catalog().at(Stream::Meta, Stage::Pushed);
+        let is_replaced = || journals().first().is_some_and(|first| first.name.id < id);
+        if self.context.store.catalog().get(id).is_some()
+            || self.replica.deferred.is_missing(id)
+            || !is_replaced()
+        {
+            return Ok(());
+        }
+        let records = self.context.cluster.records(volume.id, &[id]).await;
+        let records = records.map_err(MountError::metad("list the meta stream"))?;
+        // Without a record, a newer checkpoint has replaced it just now.
+        if let Some(record) = records.into_iter().next() {
+            self.replica.deferred.defer(record);
+        }
+        Ok(())
     }
 
     /// Fetches the next journal or checkpoint, and applies it.

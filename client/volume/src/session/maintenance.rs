@@ -9,6 +9,8 @@ pub(super) struct RoutineWork {
     /// Disks have just stopped resting. What is pushed now need not wake them later.
     pub(super) should_push: bool,
     pub(super) may_compact: bool,
+    /// Programs have stopped changing many files, so a checkpoint may be due.
+    pub(super) has_come_to_rest: bool,
 }
 
 /// Follows how many backends rest.
@@ -43,6 +45,7 @@ impl RestingBackends {
         RoutineWork {
             should_push,
             may_compact,
+            has_come_to_rest: false,
         }
     }
 }

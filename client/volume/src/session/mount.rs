@@ -1,9 +1,10 @@
-//! The parts of a recovered mount, and the operations that involve several parts: sealing, checkpoints, fencing and the
+//! The parts of a recovered mount, and the operations that involve several parts: sealing, fencing and the
 //! report for `status`.
 //!
 //! All calls go one way, from here to the parts; no part knows this module. The session, its event loop and the lease
 //! renewal share one `Mount`.
 
+use super::checkpoints::RoutineCheckpoints;
 use super::damage::lost::LostContents;
 use super::deferred_checkpoint::DeferredCheckpoint;
 use super::role::disk_watch::DiskHealth;
@@ -11,22 +12,20 @@ use super::role::owner::RoleOwner;
 use super::snapshots::SnapshotKeeper;
 use crate::cache::Cache;
 use crate::compaction::{Compaction, CompactionError};
+use crate::push::Pusher;
 use crate::push::committed_data::CommittedData;
-use crate::push::{Pusher, checkpoint};
 use crate::recover::Gap;
-use crate::recover::repair::repair_namespace;
 use crate::store::LocalStore;
-use crate::store::layout::Stage;
 use crate::tail::progress::TailProgress;
 use parking_lot::Mutex;
 use qsfs_fs::filesystem::FileSystem;
 use qsfs_fs::namespace::Namespace;
 use qsfs_fs::namespace::Time;
 use qsfs_proto::api::{ClientReport, UploadReport};
-use qsfs_zstor::id::{DatafileId, Stream, VolumeId};
+use qsfs_zstor::id::{DatafileId, VolumeId};
 use qsfs_zstor::record::EncodingRecord;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use tokio_util::sync::CancellationToken;
 
 /// What the owner is told about a namespace with a memory error.
@@ -55,6 +54,7 @@ pub(super) struct Mount {
     /// Set when a checkpoint must be taken regardless of the size of the journals, for example to replace journals that
     /// this machine has applied but that are missing on the backends.
     pub(super) checkpoint_wanted: AtomicBool,
+    pub(super) checkpoints: RoutineCheckpoints,
 }
 
 impl Mount {
@@ -62,7 +62,7 @@ impl Mount {
         self.role.pusher()
     }
 
-    fn namespace(&self) -> &Arc<Namespace> {
+    pub(super) fn namespace(&self) -> &Arc<Namespace> {
         self.filesystem.namespace()
     }
 
@@ -76,6 +76,9 @@ impl Mount {
     /// Closes the open datafiles, so that they are sealed and pushed. Blocking.
     pub(super) fn seal(&self) {
         if self.pusher().is_some() {
+            if self.checkpoints.take_journal_request() {
+                self.append_released(self.committed.take_released());
+            }
             self.list_dead();
             self.store.rotate();
         }
@@ -154,113 +157,6 @@ impl Mount {
         if let Err(error) = noted {
             tracing::warn!(%error, "released datafiles cannot be noted in the journal and stay listed as dead");
         }
-    }
-
-    /// Takes a checkpoint if one is due, and repairs rows that have changed in memory. Blocking.
-    pub(super) fn take_due_checkpoint(&self) {
-        if !self.namespace().has_memory_error() && self.checkpoint_due() {
-            self.take_checkpoint();
-        }
-        if self.namespace().has_memory_error() && self.repair_namespace() && self.checkpoint_due() {
-            self.take_checkpoint();
-        }
-    }
-
-    /// Has a checkpoint taken, after which the present does not need this journal, unless there is one already.
-    pub(super) fn replace_by_checkpoint(&self, journal: DatafileId) {
-        let files = self.store.catalog().all();
-        if !files
-            .iter()
-            .any(|file| file.checkpoint && file.name.id > journal)
-        {
-            self.checkpoint_wanted.store(true, Ordering::Release);
-            tokio::task::block_in_place(|| self.seal_journal());
-        }
-    }
-
-    /// Returns whether the namespace is repaired.
-    fn repair_namespace(&self) -> bool {
-        let Some(pusher) = self.pusher() else {
-            return false;
-        };
-        qsfs_disk::memory_errors::note(&CHANGED_ROWS);
-        // Without the checkpoint, the journals would seem to have a gap.
-        if self.deferred.missing_bytes().is_some() {
-            return false;
-        }
-        let recover_from = pusher.status().head.recover_from;
-        let repaired = repair_namespace(&self.store, self.namespace(), recover_from);
-        match &repaired {
-            Ok(()) => self.checkpoint_wanted.store(true, Ordering::Release),
-            Err(error) => {
-                tracing::warn!(%error, "the namespace cannot be rebuilt now; the next seal tries again")
-            }
-        }
-        repaired.is_ok()
-    }
-
-    fn take_checkpoint(&self) {
-        self.list_dead();
-        match checkpoint::take(&self.store, self.namespace()) {
-            Ok(datafile) => {
-                self.checkpoint_wanted.store(false, Ordering::Release);
-                tracing::info!(volume = %self.volume, %datafile, "a checkpoint was taken");
-            }
-            Err(error) => {
-                tracing::warn!(%error, "no checkpoint could be taken; the next seal tries again");
-            }
-        }
-    }
-
-    fn checkpoint_due(&self) -> bool {
-        let Some(pusher) = self.pusher() else {
-            return false;
-        };
-        if self.store.fenced().is_some() {
-            return false;
-        }
-        if self.checkpoint_wanted.load(Ordering::Acquire) {
-            return true;
-        }
-        // Check this before the catalog is read, so that a checkpoint that is sealed meanwhile is seen here or in the
-        // catalog.
-        if self.store.is_sealing_checkpoint() {
-            return false;
-        }
-        let recover_from = pusher.status().head.recover_from;
-        let files = self.store.catalog().all();
-        let meta: Vec<_> = files
-            .iter()
-            .filter(|file| file.name.stream == Stream::Meta && file.name.id >= recover_from)
-            .collect();
-        if meta
-            .iter()
-            .any(|file| file.checkpoint && file.name.stage == Stage::Sealed)
-        {
-            return false;
-        }
-        let first = meta.iter().find(|file| file.name.id == recover_from);
-        // A checkpoint from an earlier mount is recognised only by its size: no journal is that large.
-        let local_checkpoint_bytes = first
-            .filter(|file| file.checkpoint || file.bytes >= checkpoint::JOURNAL_BYTES_MIN)
-            .map_or(0, |file| file.bytes);
-        let journal_bytes =
-            meta.iter().map(|file| file.bytes).sum::<u64>() - local_checkpoint_bytes;
-        let checkpoint_bytes = self
-            .deferred
-            .missing_bytes()
-            .unwrap_or(local_checkpoint_bytes);
-        let is_due = checkpoint::due(journal_bytes, checkpoint_bytes)
-            || checkpoint::due_by_count(meta.len() as u64, checkpoint_bytes);
-        // All later journals would wait behind a checkpoint that does not fit, also those of the deletions that make
-        // room. It is measured only if it may not fit: the rows of a file take up to twice as much as its records.
-        let most_bytes = checkpoint_bytes.saturating_add(journal_bytes.saturating_mul(2));
-        is_due
-            && (self.compaction.volume_store.room_for_names()).is_none_or(|room_bytes| {
-                // The attempt to take the checkpoint reports rows that cannot be read.
-                most_bytes <= room_bytes
-                    || checkpoint::fits(self.namespace(), room_bytes).unwrap_or(true)
-            })
     }
 
     /// Notes that the local state was compared with these records of metad. `began_anew` is the epoch at which the

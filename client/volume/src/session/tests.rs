@@ -3,6 +3,7 @@
 #![expect(clippy::unwrap_used, reason = "tests")]
 
 mod age;
+mod checkpoints;
 mod compaction;
 mod event_loop;
 mod followers;

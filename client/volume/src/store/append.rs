@@ -492,6 +492,12 @@ impl LocalStore {
     /// Must be followed by [`Self::close_checkpoint`] or [`Self::abandon_checkpoint`].
     pub fn rotate_for_checkpoint(&self) -> DatafileId {
         self.checkpoint_gate.close();
+        self.rotate_and_reserve()
+    }
+
+    /// As [`Self::rotate_for_checkpoint`], for a checkpoint that later journals do not wait for. No other checkpoint may
+    /// be taken meanwhile.
+    pub(crate) fn rotate_and_reserve(&self) -> DatafileId {
         self.rotate_journal(true)
             .unwrap_or_else(|| self.allocate_id())
     }

@@ -5,7 +5,7 @@ mod unverified;
 use super::layout::{DatafileName, Stage};
 use super::usage::{Usage, now_us};
 use parking_lot::{Mutex, RwLock};
-use qsfs_zstor::id::{DatafileId, Stream};
+use qsfs_zstor::id::{DatafileId, Epoch, Stream};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use unverified::UnverifiedCopies;
@@ -30,6 +30,8 @@ pub struct LocalFile {
     pub copies: bool,
     /// Whether programs have written this data datafile during this mount, so that it replaces nothing that is stored.
     pub(crate) is_new: bool,
+    /// For a checkpoint that is uploaded in the background, and is in no catalog: the epoch that its stripe gets.
+    pub(crate) staged_in: Option<Epoch>,
     pub(crate) usage: Mutex<Usage>,
 }
 
@@ -44,8 +46,14 @@ impl LocalFile {
             dead: Vec::new(),
             copies: self.copies,
             is_new: false,
+            staged_in: None,
             usage: Mutex::new(self.usage.lock().clone()),
         }
+    }
+
+    /// Whether all that this datafile says is also in committed datafiles.
+    pub(crate) const fn has_nothing_new(&self) -> bool {
+        self.copies || self.staged_in.is_some()
     }
 
     /// Time of the last read, in microseconds since the Unix epoch.
@@ -126,6 +134,7 @@ impl Catalog {
             dead: Vec::new(),
             copies: false,
             is_new: false,
+            staged_in: None,
             usage: Mutex::default(),
         });
     }

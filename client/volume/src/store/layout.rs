@@ -11,6 +11,8 @@
 //! STATE/followed                     exists if the newest journals were fetched from another writer
 //! STATE/names/                       the namespace store
 //! STATE/datafiles/{id:016x}.{data|meta}.{open|sealed|pushed}   (+ `.crc` of data files, written at seal)
+//! STATE/datafiles/{id:016x}.meta.pushed.part    a meta datafile that is being fetched, or a staged checkpoint
+//! STATE/checkpoint                   describes the staged checkpoint ([`crate::push`])
 //! STATE/headers                      headers of stored objects ([`super::saved_headers`])
 //! STATE/parity/{id:016x}             repairs one damaged page of a datafile that is not pushed
 //! STATE/pins                         the pinned paths
@@ -29,6 +31,9 @@
 
 use qsfs_zstor::id::{DatafileId, Stream};
 use std::path::{Path, PathBuf};
+
+/// The end of the name of a meta datafile that is not ready for use.
+pub(crate) const PART_SUFFIX: &str = ".part";
 
 /// Stage of a local datafile on its way to the backends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -229,6 +234,21 @@ impl StateDir {
     /// Path of a datafile.
     pub fn datafile(&self, name: DatafileName) -> PathBuf {
         self.datafiles().join(name.file_name())
+    }
+
+    /// Path of a meta datafile until it is both complete and committed.
+    pub(crate) fn part(&self, id: DatafileId) -> PathBuf {
+        let name = DatafileName {
+            id,
+            stream: Stream::Meta,
+            stage: Stage::Pushed,
+        };
+        self.datafiles().join(name.file_name() + PART_SUFFIX)
+    }
+
+    /// The note about the staged checkpoint.
+    pub(crate) fn staged_checkpoint(&self) -> PathBuf {
+        self.root.join("checkpoint")
     }
 
     /// The directory with the parity of the unpushed datafiles.

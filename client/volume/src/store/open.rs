@@ -251,6 +251,7 @@ impl Scan<'_> {
                 dead: Vec::new(),
                 copies: false,
                 is_new: false,
+                staged_in: None,
                 usage: Mutex::new(Usage::written_earlier()),
             });
         }
@@ -373,6 +374,7 @@ impl Scan<'_> {
             dead,
             copies: false,
             is_new: false,
+            staged_in: None,
             usage: Mutex::new(Usage::written_earlier()),
         });
         self.report.sealed.push(id);

@@ -320,6 +320,7 @@ impl LocalStore {
             dead: Vec::new(),
             copies: open.copies,
             is_new: !open.copies,
+            staged_in: None,
             usage: Mutex::default(),
         });
         self.open_data.write().remove(&open.id);
@@ -355,6 +356,7 @@ impl LocalStore {
             dead: meta.dead.to_vec(),
             copies: false,
             is_new: false,
+            staged_in: None,
             usage: Mutex::default(),
         })))
     }

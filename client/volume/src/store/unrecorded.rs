@@ -107,6 +107,7 @@ impl LocalStore {
                 dead: Vec::new(),
                 copies: false,
                 is_new: false,
+                staged_in: None,
                 usage: Mutex::default(),
             });
         }

@@ -39,7 +39,7 @@ pub enum MemoryError {
 }
 
 /// The CRC-32 and the length of consecutive bytes of an object.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct ObjectSum {
     crc: u32,
     bytes: u64,

@@ -16,7 +16,7 @@ use crate::session::role::renewal::{KeptLease, LeaseRenewal};
 use crate::session::start::inventory::Inventory;
 use crate::session::task::SessionTask;
 use crate::session::view::VolumeView;
-use crate::session::{Session, stored_names};
+use crate::session::{Session, checkpoints, stored_names};
 use crate::store::ids::is_unique;
 use crate::tail::replicator::Replicator;
 use parking_lot::Mutex;
@@ -63,8 +63,8 @@ struct RoleState {
 struct PushTasks {
     push: SessionTask<()>,
     replicator: SessionTask<Replicator>,
-    /// Keeps the records of metad and the saved records in agreement.
-    records: SessionTask<Option<((), (), (), ())>>,
+    /// Keeps the records of metad and the saved records in agreement, and uploads checkpoints.
+    records: SessionTask<Option<()>>,
 }
 
 impl RoleOwner {
@@ -382,7 +382,7 @@ impl Session {
             log,
             self.filesystem.is_shared(),
         );
-        let records = futures::future::join4(
+        let records = futures::future::join5(
             stored_names::run(
                 context.clone(),
                 Arc::clone(mount),
@@ -395,7 +395,9 @@ impl Session {
             ),
             verification::run(context.clone(), Arc::clone(mount)),
             reencoded::run(context.clone(), Arc::clone(mount)),
+            checkpoints::run(context.clone(), Arc::clone(mount), pusher.clone()),
         );
+        let records = futures::FutureExt::map(records, drop);
         let tasks = PushTasks {
             push: SessionTask::new(push, cancelled),
             replicator: SessionTask::spawn(|cancelled| replicator.run(cancelled)),

@@ -207,14 +207,11 @@ impl Session {
         if store.unpushed_bytes() > 0 && !self.can_push(view, head, &by_id).await? {
             return Err(ReconnectError::Mismatch);
         }
-        block_in_place(|| {
-            drop_released(
-                store,
-                volume.head.recover_from.min(head),
-                &by_id,
-                began_anew > 0,
-            )
-        });
+        let first_journal = match lacks_late_checkpoint(store, head, volume.head) {
+            true => DatafileId::default(),
+            false => volume.head.recover_from.min(head),
+        };
+        block_in_place(|| drop_released(store, first_journal, &by_id, began_anew > 0));
         self.following
             .follower
             .lock()
@@ -282,6 +279,16 @@ fn committed_head(store: &LocalStore) -> DatafileId {
         .unwrap_or_default()
 }
 
+/// Whether the checkpoint of the volume was committed after later journals that are local. The journals that it has
+/// replaced are then needed until it is fetched.
+fn lacks_late_checkpoint(store: &LocalStore, head: DatafileId, volume: Head) -> bool {
+    let journals = store.catalog().at(Stream::Meta, Stage::Pushed);
+    let replaced = journals.first().map(|first| first.name.id);
+    replaced.is_some_and(|first| first < volume.recover_from)
+        && volume.recover_from < head
+        && store.catalog().get(volume.recover_from).is_none()
+}
+
 /// Whether the local journals up to `head` are a part of the history that leads to the head of the volume.
 /// `is_after_restore` says that the state directory has written or followed the volume since the last restore of metad.
 fn is_part_of_volume(
@@ -301,9 +308,11 @@ fn is_part_of_volume(
             (file.name.stream, file.bytes) == (Stream::Meta, record.plain_bytes)
         })
     };
-    let up_to_head = records
-        .range(volume.recover_from..=head)
-        .map(|(_, record)| *record);
+    let first = match lacks_late_checkpoint(store, head, volume) {
+        true => volume.recover_from.next(),
+        false => volume.recover_from,
+    };
+    let up_to_head = records.range(first..=head).map(|(_, record)| *record);
     let mut journals = up_to_head.filter(|record| record.stream == Stream::Meta);
     let is_known = head == DatafileId::default() || records.contains_key(&head);
     head <= volume.datafile && is_known && journals.all(|record| is_local(&record))

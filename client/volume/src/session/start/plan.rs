@@ -8,6 +8,7 @@ use crate::lease::{self, HeldEpoch, HeldLease};
 use crate::push::committed_data::CommittedData;
 use crate::push::transfer::TransferContext;
 use crate::recover::{Recovered, log_set_aside};
+use crate::session::checkpoints::RoutineCheckpoints;
 use crate::session::follower::{Follower, FollowerReplica, Following};
 use crate::session::history::rollback::RollbackWatch;
 use crate::session::history::stranded::StrandedReporter;
@@ -323,6 +324,7 @@ impl SessionPlan<'_> {
             lost: Mutex::default(),
             gap,
             checkpoint_wanted: AtomicBool::default(),
+            checkpoints: RoutineCheckpoints::default(),
         });
         let session = Session {
             filesystem,

@@ -7,7 +7,7 @@ async fn checkpoint(session: &Session) {
     mount
         .checkpoint_wanted
         .store(true, std::sync::atomic::Ordering::Release);
-    let take = move || mount.take_due_checkpoint();
+    let take = move || mount.take_due_checkpoint(&CancellationToken::new());
     tokio::task::spawn_blocking(take).await.unwrap();
     sync(session).await.unwrap();
 }
