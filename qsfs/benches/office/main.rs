@@ -1,10 +1,11 @@
 //! `just bench-office [--tenth | --hundredth] [CHECK...]`: what the routine work and the checks cost with 30 million
 //! files and a million records. Every record has real shards, but of 3 kB instead of 64 MiB.
 //!
-//! The checks are `drill`, `extract`, `mirror`, `fsck` and `recover`. The first three handle every file or record,
-//! which takes long, so they run only if they are named. An extraction needs an inode and a block per file in the
-//! temporary directory, and a mirror one per record. `seeded-mirror` runs alone, and is much quicker.
+//! The checks are `drill`, `extract`, `mirror`, `accept-loss`, `fsck` and `recover`. The first three handle every file
+//! or record, which takes long, so they run only if they are named. An extraction needs an inode and a block per file in
+//! the temporary directory, and a mirror one per record. `seeded-mirror` and `going-back` run alone, and are quicker.
 
+mod going_back;
 mod namespace;
 mod seeded_mirror;
 
@@ -13,7 +14,7 @@ use futures::{StreamExt as _, TryStreamExt as _, stream};
 use namespace::{FILE_BYTES, Tree};
 use qsfs_jepsen_tests::binary::measured_program;
 use qsfs_jepsen_tests::losses::{Backends, Loss, ThreeLocations};
-use qsfs_jepsen_tests::process::{all_naming, resident_bytes};
+use qsfs_jepsen_tests::process::{all_naming, resident_bytes, unmount_lazily};
 use qsfs_jepsen_tests::wait::{holds, wait_within};
 use qsfs_proto::api::Mutation;
 use qsfs_proto::client::MetadClient;
@@ -22,7 +23,7 @@ use qsfs_shards::NewObject;
 use qsfs_volume::kit::RecoveryKit;
 use qsfs_volume::lease::HeldLease;
 use qsfs_volume::store::layout::StateDir;
-use qsfs_zstor::codec::ObjectIds;
+use qsfs_zstor::codec::{ObjectIds, Stripe};
 use qsfs_zstor::id::{ClientId, DatafileId, Salt, Stream, VolumeId};
 use qsfs_zstor::random::os_rng;
 use qsfs_zstor::record::EncodingRecord;
@@ -62,7 +63,7 @@ fn measure(cluster: &ThreeLocations, what: &str, line: &str) -> Result<()> {
     };
     ensure!(status.success(), "qsfs {line}: {status}");
     println!(
-        "| {what} | {:.0} s, {peak} MiB |",
+        "| {what} | {:.1} s, {peak} MiB |",
         begun.elapsed().as_secs_f64()
     );
     Ok(())
@@ -151,6 +152,70 @@ fn fill(cluster: &mut ThreeLocations, files: u64, records: u64) -> Result<()> {
     Ok(())
 }
 
+/// Gives the volume the journals of a busy day, in which a hundredth of its files is new.
+fn add_journals(cluster: &mut ThreeLocations, files: u64) -> Result<()> {
+    for number in 0..files / 100 {
+        let dir = cluster.path(&format!("mnt/new {}", number / 1_000));
+        if number % 1_000 == 0 {
+            std::fs::create_dir(&dir)?;
+        }
+        std::fs::write(dir.join(format!("photo {number:010}.jpg")), [b'x'; 100])?;
+    }
+    cluster.run("sync ~/mnt").ok();
+    Ok(())
+}
+
+/// Measures the starts of a writer and a follower that have their state directories, and ends with the writer's mount.
+fn measure_restarts(cluster: &mut ThreeLocations) -> Result<()> {
+    let writer = format!("{MOUNT} ~/client");
+    let follower = "mount files ~/view --kit ~/files.kit -o ro --state-dir ~/follower";
+    cluster.shell("mkdir view");
+    measure(cluster, "a new mount", follower)?;
+    cluster.run("umount ~/mnt").ok();
+    measure(cluster, "a restart of the writer", &writer)?;
+    cluster.shell("echo unpushed > mnt/unpushed && sync mnt/unpushed");
+    wait_within(PATIENCE, "the follower", || {
+        holds(cluster.path("view/unpushed").exists(), "it lacks the file")
+    });
+    cluster.run("umount ~/view").ok();
+    measure(cluster, "a restart of a follower", follower)?;
+    cluster.run("umount ~/view").ok();
+    cluster.shell("rm -r follower");
+    let state = cluster.path("client");
+    for (pid, _) in all_naming(&state) {
+        cluster.shell(&format!("kill -KILL {pid}"));
+    }
+    wait_within(PATIENCE, "the end of the writer", || {
+        holds(all_naming(&state).is_empty(), "it runs")
+    });
+    unmount_lazily(&cluster.path("mnt"));
+    measure(cluster, "a start of the writer after a kill", &writer)
+}
+
+/// Loses the contents of one file, and accepts that.
+fn measure_accepted_loss(cluster: &mut ThreeLocations) -> Result<()> {
+    cluster.run("sync ~/mnt --timeout 1800").ok();
+    let backends = Backends::of(cluster);
+    cluster.shell("head -c 100K /dev/urandom > mnt/lost");
+    cluster.run("sync ~/mnt").ok();
+    cluster.run("cache evict ~/mnt --all").ok();
+    let metad = Context::load(&cluster.path("admin/cluster.toml"))?
+        .client(ClientId::random(&mut os_rng()))?;
+    let volume = &backends.volume;
+    let listing = metad.list_records(volume.id, Some(Stream::Data), volume.head.datafile, 1);
+    let record = backends.runtime.block_on(listing)?.pop();
+    let record = record.context("no new datafile")?;
+    for shard in 0..3 {
+        for key in Stripe::of(&record)?.shard_keys(shard) {
+            backends.delete(&record, key);
+        }
+    }
+    let line = "fsck files --kit ~/files.kit --state-dir ~/client --accept-loss --apply";
+    measure(cluster, "`qsfs fsck --accept-loss`", line)?;
+    cluster.shell("getfattr -n user.qsfs.lost mnt/lost && rm mnt/lost");
+    Ok(())
+}
+
 /// Causes a stored backup of the metadata, and prints its size before compression and parity.
 fn store_backup(cluster: &mut ThreeLocations, what: &str, minutes: u32) -> Result<()> {
     cluster
@@ -177,7 +242,21 @@ fn main() -> Result<()> {
     let fraction = fractions.into_iter().find(|&(option, _)| named(option));
     let divisor = fraction.map_or(1, |(_, divisor)| divisor);
     let (files, records) = (30_000_000 / divisor, 1_000_000 / divisor);
-    let mut cluster = ThreeLocations::start(&measured_program(env!("CARGO_BIN_EXE_qsfs")));
+    let program = measured_program(env!("CARGO_BIN_EXE_qsfs"));
+    if named("going-back") {
+        // With full datafiles, a fiftieth of the office is a terabyte.
+        return going_back::run(&program, records / 50);
+    }
+    let checks = [
+        "drill",
+        "extract",
+        "mirror",
+        "accept-loss",
+        "fsck",
+        "recover",
+    ];
+    let is_wanted = |check| named(check) || !checks.into_iter().any(named);
+    let mut cluster = ThreeLocations::start(&program);
     if named("seeded-mirror") {
         return seeded_mirror::run(&mut cluster, records);
     }
@@ -197,14 +276,16 @@ fn main() -> Result<()> {
         "| highest memory of a metadata node | {} MiB |",
         metads.max().unwrap_or(0)
     );
-    cluster.run("umount ~/mnt").ok();
-    cluster.shell("rm -r client");
-    measure(&cluster, "a new mount", &format!("{MOUNT} ~/other"))?;
+    add_journals(&mut cluster, files)?;
+    measure_restarts(&mut cluster)?;
+    if is_wanted("accept-loss") {
+        measure_accepted_loss(&mut cluster)?;
+    }
     if named("drill") {
         measure(&cluster, "`qsfs drill`", "drill files --kit ~/files.kit")?;
     }
     cluster.run("umount ~/mnt").ok();
-    cluster.shell("rm -r other");
+    cluster.shell("rm -r client");
     if named("extract") {
         let disks = cluster.agents.iter().map(|name| format!("--from ~/{name}"));
         let disks = disks.collect::<Vec<_>>().join(" ");
@@ -223,8 +304,6 @@ fn main() -> Result<()> {
         )?;
         cluster.shell("rm -r usb");
     }
-    let checks = ["drill", "extract", "mirror", "fsck", "recover"];
-    let is_wanted = |check| named(check) || !checks.into_iter().any(named);
     if is_wanted("fsck") {
         measure(&cluster, "`qsfs fsck`", "fsck files --kit ~/files.kit")?;
     }
