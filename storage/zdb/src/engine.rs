@@ -190,7 +190,11 @@ impl Engine {
             } else if media.exists(&dir.join(settings::DELETED)) {
                 lifecycle::remove_deleted(media, &dir)
             } else if store::has_datafiles(media, &dir) {
-                Err(EngineError::SettingsLost { dir })
+                // The settings may have a copy.
+                match self.add_namespace(NamespaceOptions::existing(&name, dir)) {
+                    Err(EngineError::Gone { dir }) => Err(EngineError::SettingsLost { dir }),
+                    opened => opened.map(drop),
+                }
             } else {
                 continue;
             };

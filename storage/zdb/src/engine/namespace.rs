@@ -10,7 +10,7 @@ use super::pipeline::Pipeline;
 use super::queue::{CommitQueue, WriteAnswer};
 use super::read::{KeyVersion, RawEntry, ReadMode, ReadPattern};
 use super::series::WantedBytes;
-use super::settings::{DELETED, MARKER, NamespaceSettings};
+use super::settings::{DELETED, MARKER, NamespaceSettings, restore_missing};
 use super::shared_disk::SharedDisk;
 use super::store::{DatafileStore, lock_directory};
 use super::threads::{Maintenance, NamespaceInner};
@@ -130,6 +130,7 @@ impl Namespace {
             // A crash interrupted the deletion of this namespace.
             remove_deleted(media, dir)?;
         }
+        restore_missing(media, dir)?;
         if options.create {
             media
                 .create_dir_all(dir)

@@ -284,3 +284,18 @@ pub(super) fn load_file<T>(
         })
     })
 }
+
+/// Restores missing settings from their copy, unless the namespace is being deleted.
+pub(super) fn restore_missing(media: &Arc<dyn Media>, dir: &Path) -> Result<(), EngineError> {
+    if [MARKER, DELETED]
+        .iter()
+        .any(|name| media.exists(&dir.join(name)))
+    {
+        return Ok(());
+    }
+    let Ok(Some(settings)) = load_file(media, dir, COPY, HEADER, &StoredSettings::decode) else {
+        return Ok(());
+    };
+    tracing::warn!(dir = %dir.display(), "the namespace settings are missing; restoring them from their copy");
+    settings.write(media, dir, MARKER)
+}

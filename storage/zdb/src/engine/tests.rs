@@ -475,13 +475,20 @@ fn raw_entries_are_shown_in_order() {
 }
 
 #[test]
-fn datafiles_without_settings_are_not_a_new_namespace() {
+fn datafiles_without_settings_use_their_copy_and_are_not_a_new_namespace() {
     let media = SimMedia::new();
     let (engine, namespace) = opened(&media);
     set(&namespace, b"a", b"1").unwrap();
     engine.close();
     drop(namespace);
-    media.remove(&Path::new(DIR).join("namespace")).unwrap();
+    let remove = |name| media.remove(&Path::new(DIR).join(name)).unwrap();
+    remove("namespace");
+    let (engine, namespace) = opened(&media);
+    assert!(namespace.exists(b"a").unwrap());
+    engine.close();
+    drop(namespace);
+    remove("namespace");
+    remove("namespace.copy");
     assert!(matches!(
         open(&media),
         Err(EngineError::SettingsLost { .. })
