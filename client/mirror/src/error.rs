@@ -35,8 +35,8 @@ pub enum MirrorError {
     SystemDiskFull(PathBuf),
     /// The disk of the mirror has no room for a file.
     #[error(
-        "the disk of {} is full; a shorter --keep gives the space of earlier states back, and otherwise the mirror \
-         needs a larger disk",
+        "the disk of {} is full; if `qsfs extract --list` shows earlier states there, a shorter --keep gives their \
+         space back. Otherwise remove other files, or use a larger disk",
         .0.display()
     )]
     Full(PathBuf),

@@ -34,13 +34,22 @@ pub(super) async fn check(target: &Path, cluster: ClusterId) -> Result<(), Comma
         );
         Err(CommandError::new(ErrorKind::Usage, text))
     };
-    if let Some(backend) = target
-        .ancestors()
-        .find(|dir| dir.join(MARKER_FILE).exists())
-    {
-        return refuse(&format!("the backend {}", backend.display()));
-    }
     let existing = target.ancestors().find(|dir| dir.exists());
+    // A bind mount hides the directories above it.
+    let real = existing.and_then(|dir| dir.canonicalize().ok());
+    let others = real.iter().flat_map(|dir| {
+        MountId::of(dir).map_or_else(|_| Vec::new(), |mount| mount.other_paths_of(dir))
+    });
+    for path in others.chain(real.clone()).chain([target.to_owned()]) {
+        for dir in path.ancestors() {
+            if dir.join(MARKER_FILE).exists() {
+                return refuse(&format!("the backend {}", dir.display()));
+            }
+            if dir.join("node.toml").exists() && dir.join("identity").exists() {
+                return refuse(&format!("the metadata node {}", dir.display()));
+            }
+        }
+    }
     let Some(dir) = existing.filter(|dir| MountId::of(dir).is_ok_and(MountId::is_volume)) else {
         return Ok(());
     };

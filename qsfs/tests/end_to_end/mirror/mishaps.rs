@@ -124,9 +124,16 @@ fn a_check_reads_the_disk_and_the_guards_work_in_time() {
         .ok();
     run("mkdir other");
     cluster.run("mount other ~/other").ok();
+    let backend = cluster.backend_dirs().remove(0).1;
+    run(&format!(
+        "mkdir bound && mount --bind {}/pieces bound",
+        backend.display()
+    ));
     for inside in [
         cluster.base().join("other"),
-        cluster.backend_dirs().remove(0).1,
+        backend,
+        cluster.base().join("bound"),
+        cluster.data().join("metad-1/data"),
     ] {
         cluster
             .run(&format!("mirror dev {}/copy", inside.display()))
@@ -134,6 +141,7 @@ fn a_check_reads_the_disk_and_the_guards_work_in_time() {
             .fails_naming(&["no copy outside the cluster"]);
     }
     cluster.run("umount ~/other").ok();
+    run("umount bound");
 
     // The disk stores wrong bytes, while the page cache has the right ones.
     run(
