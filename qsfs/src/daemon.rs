@@ -100,7 +100,11 @@ pub(crate) fn log_to_stderr(arguments: &Cli) {
         QsfsCommand::Extract(_) => "warn,fjall=off,lsm_tree=off,qsfs_fs=off",
         _ => log_filter::default(arguments.command.is_daemon()),
     };
-    let default = arguments.log_level.as_deref().unwrap_or(default);
+    let given = arguments.log_level.as_deref();
+    // It is not refused, because a service that has it must still start.
+    let misspelled = given.filter(|given| log_filter::is_misspelled(given));
+    let with_module = misspelled.map(|module| format!("{default},{module}"));
+    let default = with_module.as_deref().or(given).unwrap_or(default);
     let variable = std::env::var(EnvFilter::DEFAULT_ENV).ok();
     let filter = variable
         .and_then(|filter| {
@@ -121,6 +125,11 @@ pub(crate) fn log_to_stderr(arguments: &Cli) {
         .with(ReadTimeoutFilter)
         .with(lines)
         .init();
+    if let Some(word) = misspelled {
+        tracing::warn!(
+            "--log-level {word} is taken for the name of a module; the levels are error, warn, info, debug and trace"
+        );
+    }
 }
 
 /// Hides one message of openraft, which is logged for every read and every voter that did not confirm the leader in

@@ -74,7 +74,11 @@ pub(crate) enum PinError {
         other_bytes: u64,
         limit_bytes: u64,
     },
-    #[error("{} are not local: {source}; run the command again to fetch the rest", units::bytes(*bytes))]
+    #[error(
+        "{} are not local: {source}; run the command again to fetch the rest. If that fetches nothing more although \
+         all disks are up, `qsfs fsck VOLUME` names the damaged files",
+        units::bytes(*bytes)
+    )]
     Fetch { bytes: u64, source: FillError },
     #[error("all other data is fetched, but {} are lost; `qsfs fsck VOLUME` names their files", units::bytes(*.0))]
     Lost(u64),

@@ -173,7 +173,7 @@ impl NodeError {
         match self {
             Self::Metad(error) => error.kind(),
             Self::InUse { .. } => ErrorKind::Busy,
-            Self::StaysOut(_) => ErrorKind::Held,
+            Self::StaysOut(_) | Self::Removed { .. } => ErrorKind::Held,
             Self::Initialised { .. } => ErrorKind::Exists,
             Self::NotEmpty { .. } => ErrorKind::NotEmpty,
             Self::Empty { .. } => ErrorKind::NotFound,
@@ -183,7 +183,6 @@ impl NodeError {
             Self::Io { .. }
             | Self::Malformed { .. }
             | Self::OtherCluster { .. }
-            | Self::Removed { .. }
             | Self::Identity(_)
             | Self::Ca(_)
             | Self::Log(_)

@@ -1,5 +1,7 @@
 //! Log filters, in the syntax of `RUST_LOG`.
 
+use tracing::level_filters::LevelFilter;
+
 /// Pairs of log targets: a target that users may give in a filter, and the target of the library that does the
 /// corresponding work.
 const LIBRARY_TARGETS: [(&str, &str); 16] = [
@@ -29,6 +31,14 @@ pub(super) const fn default(is_daemon: bool) -> &'static str {
     } else {
         "warn"
     }
+}
+
+/// Whether a filter is a single word that is neither a level nor one of our modules. On its own, it would hide all
+/// messages, even errors.
+pub(super) fn is_misspelled(filter: &str) -> bool {
+    filter.chars().all(char::is_alphanumeric)
+        && !filter.starts_with("qsfs")
+        && filter.parse::<LevelFilter>().is_err()
 }
 
 /// Extends a filter, so that a directive such as `qsfs::csi=debug` covers the library that does the work of that

@@ -214,11 +214,13 @@ fn leadership_is_transferred_on_request_and_before_a_removal() {
     let output = admin.run(["metad", "members"]).ok().stdout;
     assert!(!output.contains(&leads), "{output}");
 
-    // The removed node says so and exits, even when it is started again.
-    assert_eq!(daemons.wait_end(&leads), Some(1));
+    // The removed node says so, and exits with the code after which its service does not start it again.
+    assert_eq!(daemons.wait_end(&leads), Some(11));
     let data = daemons.path(&leads);
-    daemons.start("again", &["metad", "serve", "--data", &data]);
-    assert_eq!(daemons.wait_end("again"), Some(1));
+    let again = ["metad", "serve", "--data", &data, "--log-level", "inof"];
+    daemons.start("again", &again);
+    assert_eq!(daemons.wait_end("again"), Some(11));
+    assert!(daemons.log("again").contains("the levels are"));
     for name in [leads.as_str(), "again"] {
         let output = daemons.log(name);
         assert!(output.contains("was removed from the cluster"), "{output}");
