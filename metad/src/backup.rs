@@ -14,7 +14,8 @@
 
 mod changes;
 
-pub use changes::full_backup;
+pub(crate) use changes::full_backup;
+pub use changes::full_backup_with_key;
 
 use crate::node::NodeError;
 use crate::node::datadir::DataDir;

@@ -273,8 +273,14 @@ impl Survivor {
     /// The newest intact backup of a node whose log or state has this damage.
     fn from_own_backup(dir: &DataDir, node: &NodeFile, damage: String) -> Option<Self> {
         let kept = backup::all_kept(dir.path()).ok()?.into_iter().rev();
+        let whole = |path: PathBuf| {
+            let whole = backup::full_backup(&path, path.parent()?);
+            whole
+                .inspect_err(|error| tracing::warn!(%error, "a newer backup cannot be used"))
+                .ok()
+        };
         let path = kept
-            .filter_map(|path| backup::full_backup(&path).ok())
+            .filter_map(whole)
             .find(|path| backup::verify(path).is_ok_and(|facts| facts.cluster == node.cluster))?;
         Some(Self {
             state: SurvivorState::from_backup(&path).ok()?,

@@ -1,6 +1,6 @@
 //! The hourly backups of a large state, between its daily full ones: the rows that differ from the last full backup.
 
-use super::{EXTENSION, io, listed, started_ms};
+use super::{EXTENSION, copy_private, io, key_path, listed, started_ms};
 use crate::node::NodeError;
 use crate::state_machine::{StateMachine, snapshot};
 use crate::stored_backup::differential;
@@ -71,17 +71,50 @@ fn publish(part: &Path, path: &Path) -> Result<(), NodeError> {
     super::sync_parent(path)
 }
 
-/// Returns the full backup for a file. For a file of changes, that backup is written next to it.
-#[doc(hidden)]
-pub fn full_backup(path: &Path) -> Result<PathBuf, NodeError> {
+/// Returns the full backup for a file. For a file of changes, that backup is written to `dir`.
+pub(crate) fn full_backup(path: &Path, dir: &Path) -> Result<PathBuf, NodeError> {
     let Some(base) = base_of(path) else {
         return Ok(path.to_owned());
     };
-    let full = path.with_file_name(format!("{:020}.{EXTENSION}", started_ms(path)));
+    require(
+        path,
+        &base,
+        "it has only the changes since that full backup",
+    )?;
+    let full = dir.join(format!("{:020}.{EXTENSION}", started_ms(path)));
     let part = full.with_extension("part");
     differential::apply(&base, path, &part)?;
     publish(&part, &full)?;
     Ok(full)
+}
+
+/// Returns a full backup with its key for a file that a user has named. If the file has only changes, both are written
+/// to the private directory `scratch`.
+#[doc(hidden)]
+pub fn full_backup_with_key(path: &Path, scratch: &Path) -> Result<PathBuf, NodeError> {
+    if base_of(path).is_none() {
+        return Ok(path.to_owned());
+    }
+    let key = key_path(path);
+    require(
+        path,
+        &key,
+        "copy DATA/ca-key.pem of any metad of its cluster there",
+    )?;
+    let full = full_backup(path, scratch)?;
+    copy_private(&key, &key_path(&full))?;
+    Ok(full)
+}
+
+fn require(path: &Path, needed: &Path, advice: &str) -> Result<(), NodeError> {
+    match needed.exists() {
+        true => Ok(()),
+        false => Err(NodeError::Option(format!(
+            "{} needs {}, which is missing; {advice}",
+            path.display(),
+            needed.display()
+        ))),
+    }
 }
 
 #[cfg(test)]
@@ -135,7 +168,18 @@ mod tests {
             let changes = hourly(&machine, data.path(), 2);
             let copy = data.path().join("copy");
             machine.copy_to(&copy).unwrap();
-            assert!(fs::read(full_backup(&changes).unwrap()).unwrap() == fs::read(copy).unwrap());
+            let scratch = tempfile::tempdir().unwrap();
+            let whole = || full_backup_with_key(&changes, scratch.path());
+            assert!(
+                whole()
+                    .unwrap_err()
+                    .to_string()
+                    .contains("changes.ca-key.pem")
+            );
+            fs::write(key_path(&changes), "key").unwrap();
+            let whole = whole().unwrap();
+            assert!(whole.starts_with(&scratch) && key_path(&whole).exists());
+            assert!(fs::read(whole).unwrap() == fs::read(copy).unwrap());
             fs::metadata(changes).unwrap().len()
         });
         assert!(large < small + small / 4, "{small} and {large} bytes");
@@ -157,7 +201,7 @@ mod tests {
         let mut damaged = fs::read(&base).unwrap();
         *damaged.last_mut().unwrap() ^= 1;
         fs::write(&base, damaged).unwrap();
-        assert!(full_backup(&kept[KEPT]).is_err());
+        assert!(full_backup(&kept[KEPT], data).is_err());
         assert!(verify(&hourly(&machine, data, 41)).is_ok());
         // The clock has gone back.
         hourly(&machine, data, 42);

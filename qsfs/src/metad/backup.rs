@@ -15,6 +15,7 @@ use qsfs_metad::{RecoverOptions, Recovery, RestoreOptions, Restored};
 use qsfs_proto::context::Context;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
+use tempfile::TempDir;
 
 /// Subcommands for backup and disaster recovery.
 #[derive(Debug, Subcommand)]
@@ -83,9 +84,14 @@ pub(crate) async fn run(command: BackupCommand, cluster: &ClusterChoice) -> anyh
                 key.display()
             ))
         }
-        BackupCommand::Verify { file } => print(&summary(&backup::verify_with_key(
-            &backup::full_backup(&file)?,
-        )?)),
+        BackupCommand::Verify { file } => {
+            let (whole, _scratch) = full_backup(&file)?;
+            let facts = backup::verify_with_key(&whole)?;
+            print(&summary(&BackupFacts {
+                path: file,
+                ..facts
+            }))
+        }
         BackupCommand::Restore(arguments) => restore(arguments, cluster).await,
         BackupCommand::Recover { data, apply } => recover(data, apply, cluster).await,
         BackupCommand::Inspect { data } => {
@@ -96,6 +102,24 @@ pub(crate) async fn run(command: BackupCommand, cluster: &ClusterChoice) -> anyh
             table.print()
         }
     }
+}
+
+fn private_directory() -> std::io::Result<TempDir> {
+    tempfile::Builder::new()
+        .permissions(PermissionsExt::from_mode(0o700))
+        .tempdir()
+}
+
+/// Returns the full backup for a file, and the directory that has it if the file has only changes.
+fn full_backup(file: &Path) -> anyhow::Result<(PathBuf, Option<TempDir>)> {
+    if file.extension().is_none_or(|end| end != "changes") {
+        return Ok((file.to_owned(), None));
+    }
+    let scratch = private_directory()?;
+    Ok((
+        backup::full_backup_with_key(file, scratch.path())?,
+        Some(scratch),
+    ))
 }
 
 fn summary(facts: &BackupFacts) -> String {
@@ -131,10 +155,8 @@ fn loss_warning(applied: u64, time_ms: u64) -> String {
 }
 
 async fn restore(arguments: RestoreArguments, cluster: &ClusterChoice) -> anyhow::Result<()> {
-    let mut file = backup::full_backup(&arguments.file.unwrap_or_default())?;
-    let scratch = tempfile::Builder::new()
-        .permissions(PermissionsExt::from_mode(0o700))
-        .tempdir();
+    let (mut file, _whole) = full_backup(&arguments.file.unwrap_or_default())?;
+    let scratch = private_directory();
     let _kept_until_the_end = match &arguments.from_backends[..] {
         given @ [_, ..] => {
             let sources = Sources::find(given)?;
