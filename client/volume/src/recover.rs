@@ -39,7 +39,7 @@ use qsfs_zstor::id::{DatafileId, Epoch, Stream};
 use qsfs_zstor::record::EncodingRecord;
 pub use replay::Gap;
 pub use replay::follow;
-use replay::{Loaded, load_namespace, load_recent};
+use replay::{Loaded, MetaDatafile, load_namespace, load_recent};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -127,7 +127,7 @@ pub(crate) fn local_datafiles(
 
 /// Recovers a volume from its state directory and the cluster.
 pub async fn recover(from: RecoverFrom) -> Result<Recovered, MountError> {
-    let recovered = recover_as(from, false).await?;
+    let recovered = recover_as(from, RecoveryGoal::AllJournals).await?;
     log_set_aside(&recovered.report);
     Ok(recovered)
 }
@@ -144,11 +144,21 @@ pub(crate) fn log_set_aside(report: &RecoveryReport) {
     }
 }
 
-/// Like [`recover`]. If `superseded` is set, unpushed datafiles are set aside even if no other writer has moved the
-/// head yet.
+/// What the caller of a recovery needs beside the namespace.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum RecoveryGoal {
+    /// The checkpoint and its journals are local afterwards.
+    AllJournals,
+    /// The caller fetches the checkpoint later, if the namespace does not need it.
+    Session,
+    /// Unpushed datafiles are set aside, even if no other writer has moved the head yet.
+    Superseded,
+}
+
+/// Like [`recover`], with a choice of the goal.
 pub(crate) async fn recover_as(
     from: RecoverFrom,
-    superseded: bool,
+    goal: RecoveryGoal,
 ) -> Result<Recovered, MountError> {
     crate::store::received::discard(from.media.as_ref(), &from.dir)?;
     let mut report = RecoveryReport::default();
@@ -161,7 +171,9 @@ pub(crate) async fn recover_as(
     let written_by = by_id
         .get(&head.datafile)
         .map_or(Epoch(0), |record| record.epoch);
-    if superseded || written_by > from.last_epoch {
+    if goal == RecoveryGoal::Superseded
+        || (written_by > from.last_epoch && !is_only_behind(&from, &by_id)?)
+    {
         report.set_aside = keep_superseded(&from, &by_id)?;
     }
     adopt_committed(&from, &by_id)?;
@@ -169,7 +181,10 @@ pub(crate) async fn recover_as(
     if from.began_anew {
         taken_back::leave_out_damaged(&from)?;
     }
-    let unrecorded = drop_released(&from, &by_id)?;
+    let check = CopyCheck::at_start(&from);
+    let may_defer = goal == RecoveryGoal::Session && check == CopyCheck::Length;
+    let late = late_checkpoint(&from, &by_id)?.filter(|_| may_defer);
+    let unrecorded = drop_released(&from, &by_id, late.is_some())?;
     let start = match from.began_anew {
         true => taken_back::start(&from)?.max(head.recover_from),
         false => head.recover_from,
@@ -179,8 +194,11 @@ pub(crate) async fn recover_as(
         .map(|(_, record)| *record)
         .filter(|record| record.stream == Stream::Meta)
         .collect();
+    // `drop_released` may have found a gap.
     let check = CopyCheck::at_start(&from);
-    report.fetched = fetch_missing(&from, &wanted, check).await?;
+    let late = late.filter(|_| check == CopyCheck::Length);
+    let needed = &wanted[usize::from(late.is_some() && late == wanted.first().copied())..];
+    report.fetched = fetch_missing(&from, needed, check).await?;
     let (opened, recent) = blocking(&from, move |from| {
         let opened = open_store(from, start)?;
         let recent = match check {
@@ -192,6 +210,13 @@ pub(crate) async fn recover_as(
     .await?;
     if check == CopyCheck::Length && recent.is_none() {
         report.fetched += fetch_missing(&from, &wanted, CopyCheck::Frames).await?;
+        if let Some(late) = late {
+            let name = download::pushed_meta(late.datafile);
+            opened
+                .store
+                .catalog()
+                .insert_fetched(name, late.plain_bytes);
+        }
     }
     blocking(&from, move |from| {
         let Loaded {
@@ -246,6 +271,32 @@ impl CopyCheck {
             false => Self::Length,
         }
     }
+}
+
+/// Whether all that the state directory has is part of the volume, so that later writers have only added to it.
+fn is_only_behind(
+    from: &RecoverFrom,
+    records: &BTreeMap<DatafileId, &EncodingRecord>,
+) -> Result<bool, MountError> {
+    let local = LocalHistory::read(&from.media, &from.dir)?;
+    let newest = local
+        .newest_meta()
+        .filter(|name| records.contains_key(&name.id));
+    let Some(newest) = newest.filter(|_| !local.has_unpushed()) else {
+        return Ok(false);
+    };
+    // Writers of older versions use ids again.
+    let is_same = |name: &DatafileName| {
+        (records.get(&name.id))
+            .is_none_or(|record| is_unique(name.id) && local.is_same(*name, record))
+    };
+    let file = MetaDatafile {
+        id: newest.id,
+        path: from.dir.datafile(newest),
+    };
+    Ok(CopyCheck::at_start(from) == CopyCheck::Length
+        && local_names(&from.media, &from.dir)?.iter().all(is_same)
+        && replay::has_no_later_operation(&from.media, &from.dir, &file))
 }
 
 /// Sets aside the unpushed datafiles, because the volume has changed without them. Local copies of committed datafiles
@@ -331,17 +382,35 @@ fn adopt_committed(
     Ok(())
 }
 
+/// Returns the checkpoint of the head, if the state directory lacks it and has journals before and after it.
+fn late_checkpoint<'a>(
+    from: &RecoverFrom,
+    records: &BTreeMap<DatafileId, &'a EncodingRecord>,
+) -> Result<Option<&'a EncodingRecord>, MountError> {
+    let mut local = local_names(&from.media, &from.dir)?;
+    local.retain(|name| (name.stream, name.stage) == (Stream::Meta, Stage::Pushed));
+    let id = from.volume.head.recover_from;
+    let gap = local.binary_search_by_key(&id, |name| name.id).err();
+    let is_late = gap.is_some_and(|at| 0 < at && at < local.len());
+    Ok(records.get(&id).copied().filter(|_| is_late))
+}
+
 /// Removes local copies of datafiles that metad has released in the meantime. Keeps and returns the data datafiles
-/// whose records a restore may have lost: only the namespace can tell whether files use them.
+/// whose records a restore may have lost: only the namespace can tell whether files use them. With `keeps_old`, the
+/// journals before the checkpoint stay, for an offline start.
 fn drop_released(
     from: &RecoverFrom,
     records: &BTreeMap<DatafileId, &EncodingRecord>,
+    keeps_old: bool,
 ) -> Result<Vec<DatafileId>, MountError> {
     let recover_from = from.volume.head.recover_from;
     download::remove_parts_before(&from.media, &from.dir, recover_from);
     let mut unrecorded = Vec::new();
     for name in local_names(&from.media, &from.dir)? {
         let old = name.stream == Stream::Meta && name.id < recover_from;
+        if old && keeps_old {
+            continue;
+        }
         if name.stage == Stage::Pushed && (old || !records.contains_key(&name.id)) {
             if name.stream == Stream::Meta && !old {
                 set_mark(&from.media, &from.dir, &from.dir.gap(), true)?;

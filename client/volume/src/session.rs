@@ -50,7 +50,8 @@ use crate::lease::{self, HeldLease};
 use crate::pins::Pins;
 use crate::push::Pusher;
 use crate::push::transfer::TransferContext;
-use crate::recover::{RecoveryReport, take_back};
+use crate::recover::RecoveryReport;
+use crate::recover::taken_back::take_back_from;
 use crate::state::ClientFile;
 use crate::store::layout::StateDir;
 use crate::store::{LocalStore, StoreEvents, StoreSettings};
@@ -454,7 +455,15 @@ impl Session {
         let volume = cluster.volume_by_id(self.volume.id).await;
         let volume = volume.map_err(MountError::metad("look up the volume"))?;
         let records = start::inputs::records_for_recovery(cluster, media, dir, &volume).await?;
-        tokio::task::block_in_place(|| take_back(media, dir, &records, self.epoch())).map(drop)
+        tokio::task::block_in_place(|| {
+            take_back_from(
+                media,
+                dir,
+                (volume.head.recover_from, &records),
+                self.epoch(),
+            )
+        })
+        .map(drop)
     }
 
     fn set_aside(&self, epoch: Epoch) {

@@ -255,6 +255,10 @@ fn verify_meta(store: &LocalStore, file: &LocalFile) -> Result<(), EncodeError> 
         None if report.torn_bytes_cut > 0 || !report.ends_marked => {
             Err(damaged(report.length, "its end is missing".to_owned()))
         }
+        None if report.length != file.bytes => {
+            let what = format!("it has {} bytes instead of {}", report.length, file.bytes);
+            Err(damaged(report.length.min(file.bytes), what))
+        }
         None => Ok(()),
     }
 }

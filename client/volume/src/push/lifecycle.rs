@@ -344,7 +344,7 @@ impl Lifecycle {
                 dead.extend(entry.file.dead);
                 let recover_from = self.head.recover_from;
                 self.carried
-                    .take_if(|carried| carried.is_refused || carried.id < recover_from);
+                    .take_if(|carried| carried.is_refused || carried.id <= recover_from);
             }
         }
         if !done.is_empty() {

@@ -13,7 +13,7 @@
 //!   same bytes.
 //! - If the mount ends between the commit and the rename, the next start takes the part for a finished download.
 //!
-//! The note that describes C is not synced. Without it, another checkpoint is taken.
+//! The note that describes C has a checksum, and is not synced. Without it, another checkpoint is taken.
 
 use super::checkpoint::{self, CheckpointError};
 use super::interrupted::InterruptedUploads;
@@ -28,9 +28,10 @@ use qsfs_disk::datafile::Datafile;
 use qsfs_fs::namespace::Namespace;
 use qsfs_proto::api::{Head, MetadError};
 use qsfs_proto::backoff::Backoff;
+use qsfs_zstor::codec::PIECE_BYTES;
 use qsfs_zstor::id::{DatafileId, Epoch, Salt, Stream};
 use qsfs_zstor::internal::ObjectSum;
-use qsfs_zstor::policy::Policy;
+use qsfs_zstor::policy::{Geometry, Policy};
 use qsfs_zstor::record::EncodingRecord;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
@@ -40,6 +41,10 @@ use tokio_util::sync::CancellationToken;
 
 /// Pauses after a failed upload. They grow long, because an attempt may have to encrypt gigabytes.
 const RETRY_PAUSES: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(600));
+/// By the end of this time, metad has noticed a location that is off.
+const BELOW_POLICY_PAUSE: Duration = Duration::from_secs(120);
+/// Time between two checks whether an absent location has returned.
+const LOOK_EVERY: Duration = Duration::from_secs(10);
 /// How often a commit is tried. metad may refuse one because of the journal in it.
 const COMMITS_MAX: usize = 2;
 /// The pause before another checkpoint is taken after a failure. Each attempt costs a dump and two journals.
@@ -73,6 +78,7 @@ struct BegunUpload {
     salt: Salt,
     sum: ObjectSum,
     policy: Policy,
+    geometry: Geometry,
     begun: SystemTime,
 }
 
@@ -143,12 +149,26 @@ impl StagedCheckpoint {
 
     /// Returns the checkpoint that an earlier writer has left in the state directory. Blocking.
     pub(crate) fn load(store: &LocalStore) -> Option<Self> {
-        serde_json::from_slice(&std::fs::read(store.dir().staged_checkpoint()).ok()?).ok()
+        let text = std::fs::read(store.dir().staged_checkpoint()).ok()?;
+        let (crc, staged): (u32, Self) = serde_json::from_slice(&text).ok()?;
+        (crc == staged.crc().ok()?).then_some(staged)
+    }
+
+    fn crc(&self) -> serde_json::Result<u32> {
+        serde_json::to_vec(self).map(|text| crc32fast::hash(&text))
+    }
+
+    /// Makes the note say that the upload had other bytes, as it has after an upgrade of the compression.
+    #[cfg(test)]
+    pub(crate) fn forget_sum(mut self, store: &LocalStore) -> Option<Salt> {
+        self.upload.as_mut()?.sum = ObjectSum::default();
+        self.save(store);
+        self.upload.map(|upload| upload.salt)
     }
 
     fn save(&self, store: &LocalStore) {
         let path = store.dir().staged_checkpoint();
-        let write = || std::fs::write(&path, serde_json::to_vec(self)?);
+        let write = || std::fs::write(&path, serde_json::to_vec(&(self.crc()?, self))?);
         if let Err(error) = write() {
             tracing::warn!(
                 path = %path.display(), %error,
@@ -169,7 +189,10 @@ impl StagedCheckpoint {
         let pushed = tokio::select! {
             biased;
             pushed = self.commit(context, pusher, ask_for_journal) => pushed,
-            () = until_head(pusher, |head| head.recover_from > id) => Err(DropReason::Replaced),
+            // An earlier mount may have committed it, or a recovery has found it on the backends.
+            () = until_head(pusher, |head| head.recover_from >= id) => {
+                (pusher.status().head.recover_from == id).then_some(()).ok_or(DropReason::Replaced)
+            }
         };
         let has_failed = matches!(
             pushed,
@@ -187,7 +210,7 @@ impl StagedCheckpoint {
             let _ = unfinished::abandon_earlier(context, id).await;
         }
         tokio::task::block_in_place(|| {
-            // If an earlier mount has committed it, the part spares its download.
+            // If this mount has not committed it itself, the part spares its download.
             let recover_from = pusher.status().head.recover_from;
             if recover_from != id {
                 let _ = store.media().remove(&store.dir().part(id));
@@ -217,7 +240,12 @@ impl StagedCheckpoint {
                 ask_for_journal();
             }
             until_head(pusher, |head| head.datafile > id).await;
-            let stripe = self.upload(context).await?;
+            let mut stripe = self.upload(context).await?;
+            if !stripe.full_policy {
+                // A location may have gone off just now. The journals that it has are safer than this stripe.
+                tokio::time::sleep(BELOW_POLICY_PAUSE).await;
+                stripe = self.upload(context).await?;
+            }
             self.check_history(store)?;
             let (answer, committed) = oneshot::channel();
             let _ = (pusher.commands)
@@ -247,12 +275,15 @@ impl StagedCheckpoint {
         Ok(records.first().map(|record| record.epoch))
     }
 
-    /// Stores all shards, however long that takes.
+    /// Stores all shards, however long that takes. It begins only while no location is absent.
     async fn upload(&self, context: &TransferContext) -> Result<StoredStripe, DropReason> {
         let mut context = context.clone();
         // These bytes are no progress for those who wait for the push.
         context.stored_bytes = Arc::default();
         let mut pauses = RETRY_PAUSES;
+        while context.backends.is_any_location_absent() {
+            tokio::time::sleep(LOOK_EVERY).await;
+        }
         let epoch = loop {
             match self.epoch(&context).await {
                 Ok(epoch) => break epoch.ok_or(DropReason::OtherHistory)?,
@@ -303,8 +334,16 @@ async fn resume(context: &TransferContext, file: &Arc<LocalFile>) -> Option<Uplo
         earlier.policy == context.policy() && earlier.begun.elapsed().is_ok_and(|age| age < AGE_MAX)
     })?;
     let tried = unfinished::tried(&context.store, file.name.id).await;
-    let first = tried.first().filter(|first| first.salt == earlier.salt)?;
-    let encoded = transfer::encode(context, file, first.geometry, earlier.salt).await;
+    // The keys of pieces do not tell how the object was cut.
+    let is_alike = |record: &EncodingRecord| {
+        (record.salt, record.geometry, record.piece_bytes)
+            == (earlier.salt, earlier.geometry, PIECE_BYTES)
+            && record.shards.len() == earlier.geometry.total()
+    };
+    if tried.is_empty() || !tried.iter().all(is_alike) {
+        return None;
+    }
+    let encoded = transfer::encode(context, file, earlier.geometry, earlier.salt).await;
     // Another key, or another version of the compression, gives other bytes.
     let (mut upload, _) = encoded.ok().filter(|(_, sum)| *sum == earlier.sum)?;
     upload.resume(earlier.begun, tried);
@@ -312,13 +351,19 @@ async fn resume(context: &TransferContext, file: &Arc<LocalFile>) -> Option<Uplo
 }
 
 /// Notes that the staged checkpoint was encrypted for a new upload.
-pub(super) fn note_upload(context: &TransferContext, salt: Salt, sum: ObjectSum) {
+pub(super) fn note_upload(
+    context: &TransferContext,
+    geometry: Geometry,
+    salt: Salt,
+    sum: ObjectSum,
+) {
     tokio::task::block_in_place(|| {
         if let Some(mut staged) = StagedCheckpoint::load(&context.store) {
             staged.upload = Some(BegunUpload {
                 salt,
                 sum,
                 policy: context.policy(),
+                geometry,
                 begun: SystemTime::now(),
             });
             staged.save(&context.store);

@@ -5,8 +5,8 @@ use super::worker::PushWorker;
 use super::{PushCommand, Pusher};
 use crate::error::MountError;
 use crate::recover::replay::{MetaDatafile, checkpoint_in};
+use crate::recover::taken_back::lacking;
 use crate::store::LocalStore;
-use crate::store::layout::Stage;
 use qsfs_proto::api::Head;
 use qsfs_zstor::id::{DatafileId, Stream};
 use std::collections::BTreeSet;
@@ -45,28 +45,23 @@ impl PushWorker {
         }
         self.metas_from = Arc::default();
         let store = Arc::clone(&self.context.store);
-        let datafiles = known.datafiles;
-        let unmark = move || unmark(&store, &datafiles);
+        let head = known.head;
+        let unmark = move || unmark(&store, &known);
         let again = tokio::task::spawn_blocking(unmark)
             .await
             .map_err(|error| MountError::Task(error.to_string()))??;
         let ids = again.iter().map(|file| file.id).collect();
-        self.step(PushEvent::Restored {
-            head: known.head,
-            again,
-        })
-        .await;
+        self.step(PushEvent::Restored { head, again }).await;
         Ok(ids)
     }
 }
 
-fn unmark(store: &LocalStore, known: &BTreeSet<DatafileId>) -> Result<Vec<Sealed>, MountError> {
-    let pushed = store.catalog().all();
-    let unknown: Vec<DatafileId> = pushed
-        .iter()
-        .filter(|file| file.name.stage == Stage::Pushed && !known.contains(&file.name.id))
-        .map(|file| file.name.id)
-        .collect();
+fn unmark(store: &LocalStore, known: &KnownRecords) -> Result<Vec<Sealed>, MountError> {
+    let names = Vec::from_iter(store.catalog().all().iter().map(|file| file.name));
+    let unknown = lacking(names, known.head.recover_from, |name| {
+        known.datafiles.contains(&name.id)
+    });
+    let unknown = Vec::from_iter(unknown.iter().map(|name| name.id));
     let mut again = Vec::new();
     for file in store.mark_unpushed(&unknown)? {
         let id = file.name.id;

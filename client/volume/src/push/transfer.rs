@@ -310,7 +310,7 @@ async fn begin(
     let salt = Salt::random(&mut os_rng());
     let (upload, sum) = encode(context, file, geometry, salt).await?;
     if file.staged_in.is_some() {
-        staged_checkpoint::note_upload(context, salt, sum);
+        staged_checkpoint::note_upload(context, geometry, salt, sum);
     }
     Ok(upload)
 }

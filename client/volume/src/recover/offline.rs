@@ -3,10 +3,11 @@
 //! It decides nothing that needs the records of metad. So it sets nothing aside and removes no committed datafile, and
 //! a normal recovery afterwards has the same result as it would have had before. All calls block.
 
-use super::replay::{Loaded, MetaDatafile, load_namespace, visit};
+use super::download::pushed_meta;
+use super::replay::{Beginning, Loaded, MetaDatafile, load_namespace, load_recent, visit};
 use super::{Recovered, RecoveryReport, state_file};
 use crate::error::MountError;
-use crate::store::append::{KIND_CHECKPOINT_BEGIN, KIND_RECORD, meta_header};
+use crate::store::append::{KIND_RECORD, meta_header};
 use crate::store::layout::{DatafileName, Stage, StateDir};
 use crate::store::open::{OpenContext, local_names, open};
 use crate::store::saved_records::SavedRecords;
@@ -37,7 +38,16 @@ pub(crate) fn recover(
     if !names.iter().any(|name| name.stream == Stream::Meta) {
         return Err(unusable(dir, "it has no journal of the volume"));
     }
-    let head = verify_committed_journals(media, dir, &names)?;
+    let committed = committed_metas(media, dir, &names);
+    let id_of = |file: Option<&MetaDatafile>| file.map(|file| file.id).unwrap_or_default();
+    let head = Head {
+        datafile: id_of(committed.first()),
+        recover_from: id_of(committed.last()),
+    };
+    // Without the beginning of each file, the checkpoint may not have been recognised.
+    if (committed.iter()).any(|file| Beginning::of(media, file).is_none()) {
+        verify(media, dir, &committed)?;
+    }
     if has_doubtful_data(media, dir, &names)? {
         return Err(unusable(
             dir,
@@ -53,14 +63,22 @@ pub(crate) fn recover(
         extents: &|record| Namespace::record_extents(record).map_err(|error| error.to_string()),
     };
     let opened = open(Arc::clone(media), dir.clone(), context)?;
-    let loaded =
-        load_namespace(dir, &opened.store, head.recover_from).and_then(|loaded| match loaded.gap {
+    let load = || {
+        if !media.exists(&dir.gap())
+            && let Some(recent) = load_recent(dir, &opened.store, head.recover_from)?
+        {
+            return Ok(recent);
+        }
+        verify(media, dir, &committed)?;
+        let loaded = load_namespace(dir, &opened.store, head.recover_from)?;
+        match loaded.gap {
             Some(_) => Err(unusable(dir, "it lacks journals of the volume")),
             None => Ok(loaded),
-        });
+        }
+    };
     let Loaded {
         namespace, rebuilt, ..
-    } = loaded.inspect_err(|_| opened.store.stop())?;
+    } = load().inspect_err(|_| opened.store.stop())?;
     let recovered = Recovered {
         report: RecoveryReport {
             rebuilt,
@@ -73,14 +91,13 @@ pub(crate) fn recover(
     Ok((recovered, head))
 }
 
-/// Verifies the committed journals back to the newest checkpoint, and returns the head that they form. A normal
-/// recovery would fetch a damaged journal again.
-fn verify_committed_journals(
+/// Returns the committed meta datafiles from the newest one back to the newest checkpoint.
+fn committed_metas(
     media: &Arc<dyn Media>,
     dir: &StateDir,
     names: &[DatafileName],
-) -> Result<Head, MountError> {
-    let mut head = Head::default();
+) -> Vec<MetaDatafile> {
+    let mut files = Vec::new();
     let is_committed =
         |name: &&DatafileName| (name.stream, name.stage) == (Stream::Meta, Stage::Pushed);
     for name in names.iter().rev().filter(is_committed) {
@@ -88,24 +105,32 @@ fn verify_committed_journals(
             id: name.id,
             path: dir.datafile(*name),
         };
-        let mut is_checkpoint = false;
-        let scan = visit(media, &file, |frame| {
-            is_checkpoint |= frame.kind == KIND_CHECKPOINT_BEGIN;
-            Ok(())
-        });
-        if !scan.is_ok_and(|scan| scan.ends_marked && scan.torn_bytes_cut == 0) {
-            return Err(unusable(
-                dir,
-                &format!("its copy {} is damaged", name.file_name()),
-            ));
-        }
-        head.datafile = head.datafile.max(name.id);
-        head.recover_from = name.id;
-        if is_checkpoint {
+        let beginning = Beginning::of(media, &file);
+        files.push(file);
+        if let Some(Beginning::Checkpoint(_)) = beginning {
             break;
         }
     }
-    Ok(head)
+    files
+}
+
+/// Fails if one of these files is damaged. A normal recovery would fetch it again.
+fn verify(
+    media: &Arc<dyn Media>,
+    dir: &StateDir,
+    files: &[MetaDatafile],
+) -> Result<(), MountError> {
+    let is_intact = |file: &&MetaDatafile| {
+        visit(media, file, |_| Ok(()))
+            .is_ok_and(|scan| scan.ends_marked && scan.torn_bytes_cut == 0)
+    };
+    match files.iter().find(|file| !is_intact(file)) {
+        Some(file) => {
+            let name = pushed_meta(file.id).file_name();
+            Err(unusable(dir, &format!("its copy {name} is damaged")))
+        }
+        None => Ok(()),
+    }
 }
 
 /// Whether a journal record that was never synced refers to a datafile that is neither local nor known to be committed.

@@ -87,6 +87,28 @@ pub(super) fn load_recent(
     }))
 }
 
+/// Whether the namespace is known to end with this meta datafile, or before it. After a power cut, it may have
+/// operations that no journal has, and another writer has used their numbers again.
+pub(super) fn has_no_later_operation(
+    media: &Arc<dyn Media>,
+    dir: &StateDir,
+    file: &MetaDatafile,
+) -> bool {
+    let mut end = 0;
+    let is_read = match Beginning::of(media, file) {
+        Some(Beginning::Checkpoint(sequence)) => {
+            end = sequence;
+            true
+        }
+        _ => visit(media, file, |frame| {
+            end = Namespace::record_sequence(frame.payload)?;
+            Ok(())
+        })
+        .is_ok(),
+    };
+    is_read && open_namespace(dir).is_ok_and(|namespace| namespace.applied_sequence() <= end)
+}
+
 fn open_namespace(dir: &StateDir) -> Result<Namespace, NamespaceError> {
     // The store of the namespace panics on some damage of its files.
     let opened = std::panic::catch_unwind(|| Namespace::open(&dir.names()));

@@ -18,20 +18,36 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use tokio::task::block_in_place;
 
-/// Returns the local datafiles that count as pushed, but have no record from an epoch up to `last_epoch`.
+/// Returns the local datafiles that count as pushed, and that the volume lacks. `recover_from` is of its head.
+pub(crate) fn lacking(
+    mut names: Vec<DatafileName>,
+    recover_from: DatafileId,
+    has_record: impl Fn(&DatafileName) -> bool,
+) -> Vec<DatafileName> {
+    let is_old = |name: &DatafileName| name.stream == Stream::Meta && name.id < recover_from;
+    // The local history then leads through the checkpoint, whether or not this machine has seen its commit.
+    let has_passed_checkpoint =
+        (names.iter()).any(|name| name.stream == Stream::Meta && !is_old(name) && has_record(name));
+    names.retain(|name| {
+        name.stage == Stage::Pushed && !has_record(name) && !(has_passed_checkpoint && is_old(name))
+    });
+    names
+}
+
+/// Like [`lacking`], where only the records from an epoch up to `last_epoch` count.
 fn without_record(
     names: Vec<DatafileName>,
-    records: &[EncodingRecord],
+    (recover_from, records): (DatafileId, &[EncodingRecord]),
     last_epoch: Epoch,
-) -> impl Iterator<Item = DatafileName> {
+) -> Vec<DatafileName> {
     let ours: BTreeMap<DatafileId, Stream> = records
         .iter()
         .filter(|record| record.epoch <= last_epoch)
         .map(|record| (record.datafile, record.stream))
         .collect();
-    names
-        .into_iter()
-        .filter(move |name| name.stage == Stage::Pushed && ours.get(&name.id) != Some(&name.stream))
+    lacking(names, recover_from, |name| {
+        ours.get(&name.id) == Some(&name.stream)
+    })
 }
 
 /// Returns the datafiles that the writer of this state directory has pushed, and that the volume lacks because it has
@@ -51,9 +67,9 @@ pub async fn undone_pushes(
     let names = block_in_place(|| local_names(media, dir))?;
     let is_restored = || cluster.began_anew() > file.began_anew();
     let ask = async {
-        match cluster.volume_by_id(volume).await {
+        let found = match cluster.volume_by_id(volume).await {
             // The volume is newer than the state from which the cluster has started again.
-            Err(MetadError::NoSuchVolume(_)) => return Ok(is_restored().then(Vec::new)),
+            Err(MetadError::NoSuchVolume(_)) => return Ok(is_restored().then(Default::default)),
             found => found?,
         };
         let breaks = cluster.breaks(volume).await?;
@@ -63,15 +79,18 @@ pub async fn undone_pushes(
             return Ok(None);
         }
         let ids = Vec::from_iter(names.iter().map(|name| name.id));
-        cluster.records(volume, &ids).await.map(Some)
+        let records = cluster.records(volume, &ids).await?;
+        Ok::<_, MetadError>(Some((found.head.recover_from, records)))
     };
     let records = ask.await.map_err(MountError::metad(
         "compare the state directory with the volume",
     ))?;
-    Ok(records.map_or_else(BTreeSet::new, |records| {
-        let undone = without_record(names, &records, known);
-        undone.map(|name| name.id).collect()
-    }))
+    Ok(
+        records.map_or_else(BTreeSet::new, |(recover_from, records)| {
+            let undone = without_record(names, (recover_from, &records), known);
+            undone.iter().map(|name| name.id).collect()
+        }),
+    )
 }
 
 /// Marks pushed datafiles without a record as sealed, durably, and returns their number. These datafiles are then
@@ -83,8 +102,18 @@ pub fn take_back(
     records: &[EncodingRecord],
     last_epoch: Epoch,
 ) -> Result<usize, MountError> {
+    take_back_from(media, dir, (DatafileId(0), records), last_epoch)
+}
+
+/// Like [`take_back`], but leaves out the journals that the checkpoint with this id has replaced.
+pub(crate) fn take_back_from(
+    media: &Arc<dyn Media>,
+    dir: &StateDir,
+    known: (DatafileId, &[EncodingRecord]),
+    last_epoch: Epoch,
+) -> Result<usize, MountError> {
     let mut count = 0;
-    for name in without_record(local_names(media, dir)?, records, last_epoch) {
+    for name in without_record(local_names(media, dir)?, known, last_epoch) {
         let from = dir.datafile(name);
         let sealed = DatafileName {
             stage: Stage::Sealed,

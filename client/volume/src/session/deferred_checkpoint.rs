@@ -10,7 +10,7 @@ use crate::recover::download::{MetaDownload, pushed_meta, remove_parts_before};
 use crate::store::LocalStore;
 use crate::store::layout::Stage;
 use qsfs_link::Class;
-use qsfs_proto::api::Volume;
+use qsfs_proto::api::{Head, Volume};
 use qsfs_proto::backoff::Backoff;
 use qsfs_zstor::id::{DatafileId, Stream};
 use qsfs_zstor::record::EncodingRecord;
@@ -109,14 +109,28 @@ async fn fetch(
     Ok(())
 }
 
+/// Whether the checkpoint of the volume was committed after later journals that are local. The journals that it has
+/// replaced are then needed until it is fetched. `head` is the newest local journal.
+pub(super) fn lacks_late_checkpoint(store: &LocalStore, head: DatafileId, volume: Head) -> bool {
+    let journals = store.catalog().at(Stream::Meta, Stage::Pushed);
+    let replaced = journals.first().map(|first| first.name.id);
+    replaced.is_some_and(|first| first < volume.recover_from)
+        && volume.recover_from < head
+        && store.catalog().get(volume.recover_from).is_none()
+}
+
 /// Drops the local journals before a checkpoint, if the checkpoint is local. Blocking.
 pub(super) fn drop_replaced(store: &LocalStore, checkpoint: DatafileId) {
     if store.catalog().get(checkpoint).is_none() {
         return;
     }
-    for file in store.catalog().at(Stream::Meta, Stage::Pushed) {
-        if file.name.id < checkpoint {
-            store.drop_local(file.name.id);
-        }
+    let mut replaced = store.catalog().at(Stream::Meta, Stage::Pushed);
+    replaced.retain(|file| file.name.id < checkpoint);
+    for file in &replaced {
+        store.drop_local(file.name.id);
+    }
+    if !replaced.is_empty() {
+        // This machine may have staged a checkpoint when it was the writer.
+        remove_parts_before(store.media(), store.dir(), checkpoint);
     }
 }

@@ -453,10 +453,11 @@ impl Follower {
         let id = volume.head.recover_from;
         let journals = || self.context.store.catalog().at(Stream::Meta, Stage::Pushed);
         let is_replaced = || journals().first().is_some_and(|first| first.name.id < id);
-        if self.context.store.catalog().get(id).is_some()
-            || self.replica.deferred.is_missing(id)
-            || !is_replaced()
-        {
+        if self.replica.deferred.is_missing(id) || !is_replaced() {
+            return Ok(());
+        }
+        if self.context.store.catalog().get(id).is_some() {
+            block_in_place(|| drop_replaced(&self.context.store, id));
             return Ok(());
         }
         let records = self.context.cluster.records(volume.id, &[id]).await;

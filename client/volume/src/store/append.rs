@@ -495,8 +495,8 @@ impl LocalStore {
         self.rotate_and_reserve()
     }
 
-    /// As [`Self::rotate_for_checkpoint`], for a checkpoint that later journals do not wait for. No other checkpoint may
-    /// be taken meanwhile.
+    /// As [`Self::rotate_for_checkpoint`], for a checkpoint that later journals do not wait for. No other checkpoint
+    /// may be taken meanwhile.
     pub(crate) fn rotate_and_reserve(&self) -> DatafileId {
         self.rotate_journal(true)
             .unwrap_or_else(|| self.allocate_id())

@@ -20,6 +20,7 @@ use crate::push::transfer::TransferContext;
 use crate::push::{COMMIT_DEADLINE, KnownRecords, Pusher};
 use crate::recover::history::LocalHistory;
 use crate::session::damage::lost::LostContents;
+use crate::session::deferred_checkpoint::lacks_late_checkpoint;
 use crate::session::history::rollback::RollbackWatch;
 use crate::session::mount::Mount;
 use crate::session::requests::keys;
@@ -118,6 +119,14 @@ impl Comparison {
             self.mount
                 .checkpoint_wanted
                 .store(true, std::sync::atomic::Ordering::Release);
+        }
+        // A recovery from the backends also finds a checkpoint that was stored and never committed.
+        if let Some(adopted) = records
+            .iter()
+            .find(|record| record.datafile == volume.head.recover_from)
+            && lacks_late_checkpoint(&context.store, volume.head.datafile, volume.head)
+        {
+            self.mount.deferred.defer(adopted.clone());
         }
         context.epoch.set(epoch);
         keys::send_label_secret(context, &self.tasks);

@@ -7,7 +7,8 @@ use crate::error::MountError;
 use crate::fetch::Fetcher;
 use crate::lease::HeldLease;
 use crate::recover::history::LocalHistory;
-use crate::recover::{RecoverFrom, Recovered, local_datafiles, offline, recover_as, take_back};
+use crate::recover::taken_back::take_back_from;
+use crate::recover::{RecoverFrom, Recovered, RecoveryGoal, local_datafiles, offline, recover_as};
 use crate::session::history::rollback::read_breaks;
 use crate::session::role::main_home::MainHome;
 use crate::session::start::continuation::{LocalWork, StartFacts, StartsAs};
@@ -263,7 +264,11 @@ async fn recover_for(
 ) -> Result<Recovered, MountError> {
     let reason = facts.aside_reason();
     tracing::debug!(?facts, ?reason, "decided whether local work is kept aside");
-    let recovered = recover_as(from.clone(), reason.is_some()).await?;
+    let goal = match reason {
+        Some(_) => RecoveryGoal::Superseded,
+        None => RecoveryGoal::Session,
+    };
+    let recovered = recover_as(from.clone(), goal).await?;
     if recovered.opened.store.unpushed_bytes() == 0
         || tail.last_sequence(&view.tail.log).await <= recovered.report.sequence
     {
@@ -274,7 +279,7 @@ async fn recover_for(
     );
     recovered.opened.store.stop();
     drop(recovered);
-    recover_as(from, true).await
+    recover_as(from, RecoveryGoal::Superseded).await
 }
 
 /// Fails if the lease, the view or the check of the kit is from before the last rollback.
@@ -421,7 +426,12 @@ fn take_back_unknown(
         {
             return Ok(0);
         }
-        take_back(&parts.media, &parts.dir, records, parts.client_file.epoch())
+        take_back_from(
+            &parts.media,
+            &parts.dir,
+            (volume.head.recover_from, records),
+            parts.client_file.epoch(),
+        )
     })?;
     if datafiles > 0 {
         tracing::warn!(

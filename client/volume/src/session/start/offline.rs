@@ -20,6 +20,7 @@ use crate::lease::{self, HeldLease};
 use crate::recover::history::LocalHistory;
 use crate::recover::local_datafiles;
 use crate::session::Session;
+use crate::session::deferred_checkpoint::lacks_late_checkpoint;
 use crate::session::role::RoleEvent;
 use crate::session::role::main_home::{HomeMountKind, MainHome};
 use crate::session::start::continuation::LocalWork;
@@ -277,16 +278,6 @@ fn committed_head(store: &LocalStore) -> DatafileId {
         .map(|file| file.name.id)
         .max()
         .unwrap_or_default()
-}
-
-/// Whether the checkpoint of the volume was committed after later journals that are local. The journals that it has
-/// replaced are then needed until it is fetched.
-fn lacks_late_checkpoint(store: &LocalStore, head: DatafileId, volume: Head) -> bool {
-    let journals = store.catalog().at(Stream::Meta, Stage::Pushed);
-    let replaced = journals.first().map(|first| first.name.id);
-    replaced.is_some_and(|first| first < volume.recover_from)
-        && volume.recover_from < head
-        && store.catalog().get(volume.recover_from).is_none()
 }
 
 /// Whether the local journals up to `head` are a part of the history that leads to the head of the volume.

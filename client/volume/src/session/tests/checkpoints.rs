@@ -3,6 +3,7 @@
 use super::followers::paused_follower;
 use super::offline::{begin_offline, reconnect};
 use super::*;
+use crate::push::staged_checkpoint::StagedCheckpoint;
 use crate::recover::download::pushed_meta;
 use crate::session::role::Role;
 use crate::store::open::local_names;
@@ -116,16 +117,12 @@ async fn nothing_waits_for_a_checkpoint_and_short_runs_complete_it() {
 async fn an_upload_that_would_give_other_bytes_begins_anew_with_another_salt() {
     let (cluster, temp, writer) = writer_with_names(40).await;
     let id = stage_partly(&cluster, &writer, 2).await;
-    let path = writer.local().dir().staged_checkpoint();
+    let store = writer.local();
+    let former_salt = StagedCheckpoint::load(store).unwrap().forget_sum(store);
     kill(writer).await;
-    let mut note: serde_json::Value =
-        serde_json::from_slice(&std::fs::read(&path).unwrap()).unwrap();
-    note["upload"]["sum"]["bytes"] = 1.into();
-    std::fs::write(&path, note.to_string()).unwrap();
     let writer = begin(&cluster, &temp.path().join("writer")).await;
     complete(&cluster, &writer, id).await;
-    let salt = serde_json::to_value(cluster.metad().records[&id].salt).unwrap();
-    assert_ne!(salt, note["upload"]["salt"]);
+    assert_ne!(cluster.metad().records[&id].salt, former_salt.unwrap());
     let pieces = cluster.0.lock().pieces.clone();
     let keys = pieces
         .keys()
@@ -171,6 +168,23 @@ async fn a_staged_checkpoint_is_dropped_if_it_is_damaged_replaced_or_rolled_back
     }
 }
 
+/// A flipped bit in the size committed the first part of a checkpoint, and no machine could mount the volume.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_note_in_which_a_digit_has_changed_is_not_used() {
+    let (cluster, _temp, writer) = writer_with_names(2).await;
+    stage_partly(&cluster, &writer, 1).await;
+    let path = writer.local().dir().staged_checkpoint();
+    let note = std::fs::read(&path).unwrap();
+    assert!(StagedCheckpoint::load(writer.local()).is_some());
+    for at in (0..note.len()).filter(|at| note[*at].is_ascii_digit()) {
+        let mut flipped = note.clone();
+        flipped[at] ^= 1;
+        std::fs::write(&path, flipped).unwrap();
+        assert!(StagedCheckpoint::load(writer.local()).is_none(), "{at}");
+    }
+    writer.stop().await;
+}
+
 /// A follower has applied later journals by then, and used to look only for datafiles after its head.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn followers_fetch_a_checkpoint_that_is_committed_after_later_journals() {
@@ -183,16 +197,32 @@ async fn followers_fetch_a_checkpoint_that_is_committed_after_later_journals() {
         ..parts(&cluster, &temp.path().join(name), client)
     };
     let running = Session::begin(reader("running", 2)).await.unwrap();
-    kill(Session::begin(reader("laptop", 3)).await.unwrap()).await;
+    let stale = running.local().dir().part(DatafileId(1));
+    std::fs::write(&stale, "a checkpoint of its time as the writer").unwrap();
+    for (name, client) in [("laptop", 3), ("restarted", 4), ("damaged", 5)] {
+        kill(Session::begin(reader(name, client)).await.unwrap()).await;
+    }
     complete(&cluster, &writer, id).await;
+    // A start needs only the last journal, unless it must rebuild the names.
+    let restarted = Session::begin(reader("restarted", 4)).await.unwrap();
+    assert_eq!(
+        (restarted.recovery.fetched, restarted.recovery.rebuilt),
+        (1, false)
+    );
+    std::fs::write(temp.path().join("damaged/names/version"), "damaged").unwrap();
+    let damaged = Session::begin(reader("damaged", 5)).await.unwrap();
+    assert_eq!(
+        (damaged.recovery.fetched, damaged.recovery.rebuilt),
+        (2, true)
+    );
     let laptop = begin_offline(&cluster, reader("laptop", 3)).await.unwrap();
     assert!(matches!(
         reconnect(&cluster, &laptop).await,
         Role::Follower { .. }
     ));
-    for follower in [running, laptop] {
+    for follower in [running, laptop, restarted, damaged] {
         until("the checkpoint has replaced the journals", async || {
-            first_meta(&follower) == id
+            first_meta(&follower) == id && !stale.exists()
         })
         .await;
         assert_eq!(read(&follower, "note").await.unwrap(), b"1");
@@ -214,6 +244,55 @@ async fn a_mount_that_died_before_it_renamed_its_checkpoint_does_not_fetch_it() 
     let writer = begin(&cluster, &temp.path().join("writer")).await;
     assert_eq!(inode(&dir.datafile(pushed_meta(id))), staged);
     writer.stop().await;
+}
+
+/// The writer pushed the replaced journals again, and was blocked for good if retained states had them.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_writer_goes_on_from_its_staged_checkpoint_if_a_recovery_has_adopted_it() {
+    for is_running in [false, true] {
+        let (cluster, temp, writer) = writer_with_names(20).await;
+        let id = stage_partly(&cluster, &writer, 1).await;
+        kill(writer).await;
+        cluster.metad().volume.lease = None;
+        let (dir, copy) = (temp.path().join("writer"), temp.path().join("copy"));
+        let copied = std::process::Command::new("cp")
+            .arg("-a")
+            .args([&dir, &copy])
+            .status();
+        assert!(copied.unwrap().success());
+        // A copy of the writer shows what the recovery finds.
+        let (before, head) = (cluster.back_up(), cluster.volume_now().head.datafile);
+        let other = begin(&cluster, &copy).await;
+        complete(&cluster, &other, id).await;
+        kill(other).await;
+        cluster.metad().volume.lease = None;
+        cluster.metad().volume.head.datafile = head;
+        cluster
+            .metad()
+            .records
+            .retain(|other, _| (id..=head).contains(other));
+        let recovered = cluster.back_up();
+        cluster.0.lock().background_pieces_max = Some(0);
+        let mut running = None;
+        if is_running {
+            cluster.restore(&before);
+            running = Some(begin(&cluster, &dir).await);
+        }
+        cluster.restore(&recovered);
+        let writer = match running {
+            Some(writer) => writer,
+            None => begin(&cluster, &dir).await,
+        };
+        write(&writer, "later", b"1");
+        sync(&writer).await.unwrap();
+        assert_eq!(cluster.metad().records.keys().next(), Some(&id));
+        until("the checkpoint is in place", async || {
+            first_meta(&writer) == id && !writer.mount.checkpoints.is_staged()
+        })
+        .await;
+        check_elsewhere(&cluster, "later", b"1").await;
+        writer.stop().await;
+    }
 }
 
 /// A new mount of a volume with a million files spent ten times as long on journals as on a checkpoint.

@@ -136,7 +136,12 @@ async fn a_current_follower_goes_on_without_the_checkpoint_and_a_restart_resumes
     std::fs::write(&part, [&whole[..whole.len() / 2], &[7; 5_000]].concat()).unwrap();
     let inode = |path: &Path| std::os::unix::fs::MetadataExt::ino(&path.metadata().unwrap());
     let resumed = inode(&part);
-    let follower = paused_follower(&cluster, &dir, None).await;
+    let reader = SessionParts {
+        read_only: true,
+        ..parts(&cluster, &dir, 2)
+    };
+    let follower = Session::begin(reader).await.unwrap();
+    until("the checkpoint is local", async || path.exists()).await;
     assert!(std::fs::read(&path).unwrap() == whole);
     assert_eq!(inode(&path), resumed);
     assert!(!follower.recovery.rebuilt);
