@@ -1,9 +1,10 @@
 //! `just bench-office [--tenth | --hundredth] [CHECK...]`: what the routine work and the checks cost with 30 million
-//! files and a million records. Every record has real shards, but of 3 kB instead of 64 MiB.
+//! files and a million records. Every record has real shards, but of 3 kB instead of 64 MiB. `--few-records` leaves out
+//! nine tenths of them, which take most of the time.
 //!
 //! The checks are `drill`, `extract`, `mirror`, `accept-loss`, `fsck` and `recover`. The first three handle every file
-//! or record, which takes long, so they run only if they are named. An extraction needs an inode and a block per file in
-//! the temporary directory, and a mirror one per record. `seeded-mirror` and `going-back` run alone, and are quicker.
+//! or record, which takes long, so they run only if they are named. An extraction needs an inode and a block per file
+//! in the temporary directory, and a mirror one per record. `seeded-mirror` and `going-back` run alone.
 
 mod going_back;
 mod namespace;
@@ -202,7 +203,7 @@ fn measure_accepted_loss(cluster: &mut ThreeLocations) -> Result<()> {
     let metad = Context::load(&cluster.path("admin/cluster.toml"))?
         .client(ClientId::random(&mut os_rng()))?;
     let volume = &backends.volume;
-    let listing = metad.list_records(volume.id, Some(Stream::Data), volume.head.datafile, 1);
+    let listing = metad.list_records(volume.id, Some(Stream::Data), volume.head.datafile, 16);
     let record = backends.runtime.block_on(listing)?.pop();
     let record = record.context("no new datafile")?;
     for shard in 0..3 {
@@ -212,7 +213,7 @@ fn measure_accepted_loss(cluster: &mut ThreeLocations) -> Result<()> {
     }
     let line = "fsck files --kit ~/files.kit --state-dir ~/client --accept-loss --apply";
     measure(cluster, "`qsfs fsck --accept-loss`", line)?;
-    cluster.shell("getfattr -n user.qsfs.lost mnt/lost && rm mnt/lost");
+    cluster.shell("! cat mnt/lost > /dev/null && rm mnt/lost");
     Ok(())
 }
 
@@ -241,7 +242,12 @@ fn main() -> Result<()> {
     let fractions = [("--tenth", 10), ("--hundredth", 100)];
     let fraction = fractions.into_iter().find(|&(option, _)| named(option));
     let divisor = fraction.map_or(1, |(_, divisor)| divisor);
-    let (files, records) = (30_000_000 / divisor, 1_000_000 / divisor);
+    let records = if named("--few-records") {
+        100_000
+    } else {
+        1_000_000
+    };
+    let (files, records) = (30_000_000 / divisor, records / divisor);
     let program = measured_program(env!("CARGO_BIN_EXE_qsfs"));
     if named("going-back") {
         // With full datafiles, a fiftieth of the office is a terabyte.
