@@ -43,6 +43,8 @@ use tokio_util::sync::CancellationToken;
 const RETRY_PAUSES: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(600));
 /// By the end of this time, metad has noticed a location that is off.
 const BELOW_POLICY_PAUSE: Duration = Duration::from_secs(120);
+/// A location that is off for longer may never return, while the journals grow.
+const ABSENCE_WAIT_MAX: Duration = Duration::from_hours(72);
 /// Time between two checks whether an absent location has returned.
 const LOOK_EVERY: Duration = Duration::from_secs(10);
 /// How often a commit is tried. metad may refuse one because of the journal in it.
@@ -87,6 +89,7 @@ struct BegunUpload {
 pub(crate) struct StagedCheckpoint {
     pub(crate) id: DatafileId,
     bytes: u64,
+    taken: SystemTime,
     /// `None` until the checkpoint is complete.
     after: Option<LastJournal>,
     upload: Option<BegunUpload>,
@@ -116,6 +119,7 @@ impl StagedCheckpoint {
         let mut staged = Self {
             id,
             bytes: 0,
+            taken: SystemTime::now(),
             after: None,
             upload: None,
         };
@@ -275,13 +279,14 @@ impl StagedCheckpoint {
         Ok(records.first().map(|record| record.epoch))
     }
 
-    /// Stores all shards, however long that takes. It begins only while no location is absent.
+    /// Stores all shards, however long that takes. It waits for an absent location first.
     async fn upload(&self, context: &TransferContext) -> Result<StoredStripe, DropReason> {
         let mut context = context.clone();
         // These bytes are no progress for those who wait for the push.
         context.stored_bytes = Arc::default();
         let mut pauses = RETRY_PAUSES;
-        while context.backends.is_any_location_absent() {
+        let may_wait = || self.taken.elapsed().is_ok_and(|age| age < ABSENCE_WAIT_MAX);
+        while context.backends.is_any_location_absent() && may_wait() {
             tokio::time::sleep(LOOK_EVERY).await;
         }
         let epoch = loop {

@@ -112,6 +112,36 @@ async fn nothing_waits_for_a_checkpoint_and_short_runs_complete_it() {
     writer.stop().await;
 }
 
+/// It was committed at home only, and replaced journals that both homes had.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_checkpoint_waits_for_a_location_that_is_off() {
+    let (cluster, temp) = (FakeCluster::new("1+1", 1, 1), tempdir().unwrap());
+    let writer = begin(&cluster, temp.path()).await;
+    write(&writer, "note", b"0");
+    cluster.set_verdict(&[3, 4], Verdict::Down);
+    writer
+        .context
+        .backends
+        .refresh(Duration::ZERO)
+        .await
+        .unwrap();
+    let id = stage(&writer);
+    for number in 0..10 {
+        write(&writer, "note", &[number]);
+        writer.sync(soon(), true, &|_| {}).await.unwrap();
+    }
+    assert_eq!(cluster.0.lock().background_pieces, 0);
+    cluster.set_verdict(&[3, 4], Verdict::Up);
+    writer
+        .context
+        .backends
+        .refresh(Duration::ZERO)
+        .await
+        .unwrap();
+    complete(&cluster, &writer, id).await;
+    writer.stop().await;
+}
+
 /// Two objects under one salt would reveal both.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_upload_that_would_give_other_bytes_begins_anew_with_another_salt() {
