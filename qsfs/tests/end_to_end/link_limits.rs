@@ -1,7 +1,10 @@
 //! The limits of a mount's link. An upload limit also stands in for a slow link here.
 
 use crate::harness::patient_cluster;
+use qsfs_jepsen_tests::dev_cluster::shell;
 use qsfs_jepsen_tests::tree::files_below;
+use qsfs_jepsen_tests::wait::holds;
+use qsfs_jepsen_tests::wait_for;
 use rand::distr::{Alphanumeric, SampleString};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
@@ -77,9 +80,9 @@ fn a_writer_that_is_faster_than_its_link_slows_down_and_stays_within_its_limits(
     cluster.interrupt();
 }
 
-/// The journal that `umount` seals makes a checkpoint due. `umount` failed when its push took more than 30 seconds.
+/// `sync` and `umount` waited for the whole upload of a checkpoint.
 #[test]
-fn umount_waits_for_a_checkpoint_that_is_pushed_slowly() {
+fn umount_leaves_a_slow_checkpoint_to_the_next_mount() {
     let Some(mut cluster) = patient_cluster("--no-push") else {
         return;
     };
@@ -89,9 +92,8 @@ fn umount_waits_for_a_checkpoint_that_is_pushed_slowly() {
     let [kit, dir, state] = [&kit, &mount, &state].map(|path| path.to_str().unwrap());
     let run = |line: String| cluster.qsfs(&line.split(' ').collect::<Vec<_>>()).ok();
     run(format!("volume create links --policy 4+4 --kit {kit}"));
-    run(format!(
-        "mount links {dir} --kit {kit} --state-dir {state} --tail-rate off"
-    ));
+    let mount_line = format!("mount links {dir} --kit {kit} --state-dir {state} --tail-rate off");
+    run(mount_line.clone());
     let mut random = StdRng::seed_from_u64(2);
     let mut link = |number: u64| {
         let target = Alphanumeric.sample_string(&mut random, 4_000);
@@ -100,17 +102,38 @@ fn umount_waits_for_a_checkpoint_that_is_pushed_slowly() {
     // Just below the 32 MiB of journals from which a checkpoint is taken, and then above.
     (0..8_000).for_each(&mut link);
     run(format!("sync {dir}"));
-    (8_000..8_600).for_each(&mut link);
-    run(format!("limit {dir} --upload-limit 1200kB"));
+    // At this rate, the checkpoint takes more than four minutes.
+    run(format!("limit {dir} --upload-limit 200kB"));
+    (8_000..8_400).for_each(&mut link);
+    run(format!("sync {dir}"));
+    let large_files = |ending: &str| {
+        let find = format!("find datafiles -name '*.{ending}' -size +32M 2>/dev/null || true");
+        shell(Path::new(state), &find)
+    };
+    wait_for("the checkpoint", || {
+        holds(!large_files("part").is_empty(), "none")
+    });
+    link(8_400);
+    run(format!("sync {dir}"));
     run(format!("umount {dir}"));
     let local = files_below(&Path::new(state).join("datafiles")).unwrap();
-    let (pushed, others): (Vec<_>, Vec<_>) = local
-        .iter()
-        .partition(|file| file.extension() == Some("pushed".as_ref()));
-    let is_sealed = |file: &&PathBuf| file.extension() == Some("sealed".as_ref());
-    assert!(!others.iter().any(is_sealed), "{local:?}");
-    // Journals are sealed at half this size.
-    let is_checkpoint = |file: &&PathBuf| file.metadata().unwrap().len() > 32 * MIB;
-    assert!(pushed.iter().any(is_checkpoint), "{local:?}");
+    let is_unpushed = |file: &PathBuf| {
+        file.extension()
+            .is_some_and(|end| end == "sealed" || end == "open")
+    };
+    assert!(!local.iter().any(is_unpushed), "{local:?}");
+    assert_eq!(large_files("pushed"), "");
+
+    run(mount_line);
+    run(format!("limit {dir} --upload-limit off"));
+    wait_for("its commit", || {
+        holds(!large_files("pushed").is_empty(), "none")
+    });
+    run(format!("umount {dir}"));
+    run(format!(
+        "mount links {dir} --kit {kit} --state-dir {state}-new"
+    ));
+    assert_eq!(std::fs::read_dir(&mount).unwrap().count(), 8_401);
+    run(format!("umount {dir}"));
     cluster.interrupt();
 }
