@@ -155,7 +155,7 @@ fn loss_warning(applied: u64, time_ms: u64) -> String {
 }
 
 async fn restore(arguments: RestoreArguments, cluster: &ClusterChoice) -> anyhow::Result<()> {
-    let (mut file, _whole) = full_backup(&arguments.file.unwrap_or_default())?;
+    let (mut file, _whole) = full_backup(&arguments.file.clone().unwrap_or_default())?;
     let scratch = private_directory();
     let _kept_until_the_end = match &arguments.from_backends[..] {
         given @ [_, ..] => {
@@ -178,7 +178,8 @@ async fn restore(arguments: RestoreArguments, cluster: &ClusterChoice) -> anyhow
             None
         }
     };
-    let (facts, living) = qsfs_metad::look_at_backup(&file).await?;
+    let (mut facts, living) = qsfs_metad::look_at_backup(&file).await?;
+    facts.path = arguments.file.clone().unwrap_or(facts.path);
     let living = match living.as_slice() {
         [] => String::new(),
         living => format!(

@@ -35,7 +35,7 @@ use qsfs_zstor::policy::{Geometry, Policy};
 use qsfs_zstor::record::EncodingRecord;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, SystemTime};
 use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 
@@ -51,8 +51,8 @@ const LOOK_EVERY: Duration = Duration::from_secs(10);
 const COMMITS_MAX: usize = 2;
 /// The pause before another checkpoint is taken after a failure. Each attempt costs a dump and two journals.
 const PAUSE_AFTER_FAILURE: Duration = Duration::from_secs(3_600);
-/// The journal before a checkpoint is sealed by the end of the dump, unless the local disk has failed.
-const SEAL_WAIT_MAX: Duration = Duration::from_secs(10);
+/// Time between two checks whether the journal before a checkpoint is sealed.
+const SEAL_LOOK_EVERY: Duration = Duration::from_millis(10);
 
 /// Why a staged checkpoint is given up.
 #[derive(Debug, thiserror::Error)]
@@ -135,7 +135,12 @@ impl StagedCheckpoint {
             checkpoint::read_back(store, id, &file, check)?;
             file.trim().and_then(|()| file.mark())?;
             staged.bytes = file.len();
-            Ok(store.wait_sealed(Instant::now() + SEAL_WAIT_MAX)?)
+            // This takes as long as the local disk needs. Until then, no other checkpoint could be sealed either.
+            let is_sealed = || (store.open_journals().iter()).all(|open| open.header().id > id.0);
+            while !is_sealed() && !cancelled.is_cancelled() {
+                std::thread::sleep(SEAL_LOOK_EVERY);
+            }
+            Ok(is_sealed())
         };
         match write() {
             Ok(true) => {
@@ -338,6 +343,9 @@ async fn resume(context: &TransferContext, file: &Arc<LocalFile>) -> Option<Uplo
     let earlier = noted.upload.filter(|earlier| {
         earlier.policy == context.policy() && earlier.begun.elapsed().is_ok_and(|age| age < AGE_MAX)
     })?;
+    if !transfer::is_still_fitting(context, earlier.geometry).await {
+        return None;
+    }
     let tried = unfinished::tried(&context.store, file.name.id).await;
     // The keys of pieces do not tell how the object was cut.
     let is_alike = |record: &EncodingRecord| {

@@ -300,6 +300,14 @@ async fn fitting_geometry(
     fitting()
 }
 
+/// Returns false for a geometry that was narrowed because of backends that are back.
+pub(super) async fn is_still_fitting(context: &TransferContext, geometry: Geometry) -> bool {
+    let policy = context.policy();
+    geometry == policy.geometry
+        || names_geometry(&policy) == Some(geometry)
+        || geometry == fitting_geometry(context, &BTreeSet::new(), &BTreeSet::new()).await
+}
+
 /// Abandons the shards of an earlier upload of the datafile, and encodes the datafile for a new upload.
 async fn begin(
     context: &TransferContext,

@@ -3,6 +3,7 @@
 use super::MixedSoak;
 use crate::soak::plan::{FilePlace, SoakStep};
 use crate::wait::{holds, wait_for};
+use rustix::fs::XattrFlags;
 
 /// More than the journals after which a small volume gets a checkpoint.
 const PUSHES: usize = 140;
@@ -45,6 +46,12 @@ impl MixedSoak {
     }
 
     pub(super) fn push_until_checkpoint(&mut self) -> anyhow::Result<()> {
+        // After a megabyte of journal, the checkpoint is uploaded in the background.
+        let root = self.path("~/mnt");
+        for _ in 0..20 {
+            rustix::fs::setxattr(&root, "user.ballast", &vec![1; 50_000], XattrFlags::empty())?;
+        }
+        rustix::fs::removexattr(&root, "user.ballast")?;
         let mut head = self.status().volumes[0].head;
         let mut pushes = 0;
         while pushes < PUSHES {

@@ -142,6 +142,24 @@ async fn a_checkpoint_waits_for_a_location_that_is_off() {
     writer.stop().await;
 }
 
+/// It was continued as a narrow stripe, and committed below policy although all backends were back.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_upload_that_an_outage_has_narrowed_begins_anew_after_it() {
+    let (cluster, temp) = (FakeCluster::new("2+2", 0, 1), tempdir().unwrap());
+    let writer = begin(&cluster, temp.path()).await;
+    write(&writer, "note", b"0");
+    sync(&writer).await.unwrap();
+    cluster.set_verdict(&[4], Verdict::Down);
+    (writer.context.backends.refresh(Duration::ZERO).await).unwrap();
+    let id = stage_partly(&cluster, &writer, 1).await;
+    kill(writer).await;
+    cluster.set_verdict(&[4], Verdict::Up);
+    let writer = begin(&cluster, temp.path()).await;
+    complete(&cluster, &writer, id).await;
+    assert_eq!(cluster.metad().records[&id].shards.len(), 4);
+    writer.stop().await;
+}
+
 /// Two objects under one salt would reveal both.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_upload_that_would_give_other_bytes_begins_anew_with_another_salt() {
