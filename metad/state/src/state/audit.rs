@@ -43,9 +43,9 @@ fn truncated(text: &str) -> String {
     text[..text.floor_char_boundary(TEXT_BYTES_MAX)].to_owned()
 }
 
-/// Whether events expire by a command. A push log, which every volume gets, proves that all members know that command.
+/// Whether events expire by a command. The id of a term or a push log proves that all members know that command.
 fn leader_expires<K: Kv>(state: &State<K>) -> Result<bool, KvError> {
-    state.has_push_logs()
+    Ok(state.has_term_ids()? || state.has_push_logs()?)
 }
 
 fn has_expired(event: &AuditEvent, reached_ms: u64) -> bool {

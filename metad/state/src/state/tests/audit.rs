@@ -80,14 +80,24 @@ fn a_flood_pushes_no_event_out_and_hides_no_other_kind() {
 /// After a start with a clock that was 500 days ahead, each new event deleted four old ones.
 #[test]
 fn events_expire_by_the_witnessed_time_and_not_by_log_time() {
-    const DAY_MS: u64 = 86_400_000;
-    let mut cluster = MemoryCluster::new();
     let begin_log = Command::UpdatePushLog {
         volume: VOLUME,
         keep_from: 0,
         copies_deleted_on: None,
     };
-    cluster.internal(begin_log).unwrap();
+    expire_by_witnessed_time(begin_log);
+    // A cluster without any volume has no push log.
+    expire_by_witnessed_time(Command::BeginTerm {
+        term: 1,
+        id: 7,
+        index: 1,
+    });
+}
+
+fn expire_by_witnessed_time(proof_of_version: Command) {
+    const DAY_MS: u64 = 86_400_000;
+    let mut cluster = MemoryCluster::new();
+    cluster.internal(proof_of_version).unwrap();
     let end_ms = cluster.now_ms + KEPT_MS;
     for jump_ms in [0, 500 * DAY_MS] {
         cluster.now_ms += jump_ms;
