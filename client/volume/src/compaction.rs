@@ -467,7 +467,11 @@ impl Compaction {
         let staged = self.local.staged();
         let settled = self.filesystem.wait_for_writes(WRITES_WAIT_MAX);
         let begun = Instant::now();
-        let mut references = References::to(chosen);
+        let first = chosen.first().copied();
+        let mut references = match first.is_some_and(|id| self.required.lock().contains(&id)) {
+            true => References::to(chosen),
+            false => References::to_optional(chosen),
+        };
         let mut found = LiveBytes::new();
         let namespace = self.filesystem.namespace();
         let counted = namespace.references(&mut |owner, extent| {
@@ -480,6 +484,10 @@ impl Compaction {
         })?;
         self.pace.lock().last_scan = Some(TimedWork::since(begun));
         let counted = counted.ok_or(CompactionError::Cancelled)?;
+        if let Some(crowded) = first.filter(|_| references.is_empty()) {
+            tracing::info!(datafile = %crowded, "a datafile has too many references to be compacted");
+            self.left_alone.lock().insert(crowded, Instant::now());
+        }
         let mut unused_bytes = 0;
         if settled {
             let copied = |id: &DatafileId| copying_after.is_some_and(|last| *id > last);

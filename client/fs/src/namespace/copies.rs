@@ -39,6 +39,8 @@ pub struct References {
     found: BTreeMap<DatafileId, Vec<Reference>>,
     count: usize,
     limit: usize,
+    /// Whether the first datafile is kept, however many references it has.
+    keeps_first: bool,
 }
 
 impl References {
@@ -50,7 +52,24 @@ impl References {
             chosen,
             count: 0,
             limit: REFERENCES_MAX,
+            keeps_first: true,
         }
+    }
+
+    /// Like [`Self::to`], but the first datafile is left out too if its references do not fit. Files that share bytes
+    /// can refer to one datafile any number of times.
+    #[doc(hidden)]
+    pub fn to_optional(chosen: Vec<DatafileId>) -> Self {
+        Self {
+            keeps_first: false,
+            ..Self::to(chosen)
+        }
+    }
+
+    /// Whether all datafiles were left out.
+    #[doc(hidden)]
+    pub const fn is_empty(&self) -> bool {
+        self.chosen.is_empty()
     }
 
     /// Records an extent if it lies in one of the chosen datafiles. If there are too many references, the least
@@ -65,7 +84,7 @@ impl References {
             owner,
         });
         self.count += 1;
-        while self.count > self.limit && self.chosen.len() > 1 {
+        while self.count > self.limit && self.chosen.len() > usize::from(self.keeps_first) {
             let last = self.chosen.pop().unwrap_or_default();
             self.count -= self.found.remove(&last).map_or(0, |removed| removed.len());
         }
@@ -157,6 +176,20 @@ mod tests {
         }
         let copies = references.into_copies();
         assert!(copies.len() == 2 && copies.iter().all(|copy| copy.datafile == DatafileId(2)));
+    }
+
+    /// An image with five million extents in one datafile took the memory of a small machine.
+    #[test]
+    fn the_references_to_one_datafile_stay_within_the_limit() {
+        for extents in [30, 300] {
+            let mut references = References::to_optional(vec![DatafileId(1), DatafileId(2)]);
+            references.limit = 10;
+            for at in 0..extents {
+                add(&mut references, 5, (1, 0, 5), at * 10);
+                assert!(references.found.values().map(Vec::len).sum::<usize>() <= 10);
+            }
+            assert!(references.is_empty() && references.into_copies().is_empty());
+        }
     }
 
     proptest! {
