@@ -13,3 +13,4 @@ pub use crate::namespace::owners::{OwnedTree, Owners, QUEUE_END_SLOT, QUEUE_SLOT
 pub use crate::namespace::renaming::RenamableRecord;
 pub use crate::namespace::snapshots::name_pattern::NamePattern;
 pub use crate::namespace::snapshots::search::{FileFate, FileVersion, FileVersions};
+pub use crate::pinned_rows::{PinnedRows, PinnedScan};

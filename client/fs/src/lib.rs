@@ -11,6 +11,7 @@ pub mod internal;
 mod local_file;
 mod memtables;
 pub mod namespace;
+mod pinned_rows;
 pub mod read_ahead;
 pub mod reserve;
 pub mod store_api;

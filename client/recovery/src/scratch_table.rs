@@ -2,7 +2,7 @@
 
 use fjall::config::PartitioningPolicy;
 use fjall::{Database, Keyspace, KeyspaceCreateOptions, Slice};
-use qsfs_fs::internal::make_room_in_memtable;
+use qsfs_fs::internal::{PinnedRows, make_room_in_memtable};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::ops::RangeBounds;
@@ -78,7 +78,8 @@ impl ScratchTable {
         &'a self,
         prefix: &[u8],
     ) -> impl DoubleEndedIterator<Item = Result<(Slice, T), ScratchError>> + use<'a, T> {
-        self.rows.prefix(prefix).map(|row| self.decode_row(row))
+        let rows = PinnedRows::of(&self.database, &self.rows).with_prefix(prefix);
+        rows.map(|row| self.decode_row(row))
     }
 
     /// Returns the first key in a range.
@@ -92,9 +93,9 @@ impl ScratchTable {
 
     fn decode_row<T: DeserializeOwned>(
         &self,
-        row: fjall::Guard,
+        row: fjall::Result<fjall::KvPair>,
     ) -> Result<(Slice, T), ScratchError> {
-        let (key, value) = row.into_inner().map_err(|error| failed(&self.dir, error))?;
+        let (key, value) = row.map_err(|error| failed(&self.dir, error))?;
         Ok((key, self.decode(&value)?))
     }
 

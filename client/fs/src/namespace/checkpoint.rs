@@ -8,6 +8,7 @@ use super::operation::{FORMAT_FIRST, RECORD_VERSION};
 use super::rows::{META_KEY, MetaRow};
 use super::table::{DamageMark, NamespaceTable, Replacement, RowSum, SUM_KEY, TableError, sum_of};
 use super::{Namespace, NamespaceError, ReplayStep};
+use crate::pinned_rows::PinnedScan;
 use fjall::Slice;
 
 /// Size at which a batch is complete.
@@ -22,7 +23,7 @@ const OUT_OF_ORDER: NamespaceError = NamespaceError::Checkpoint("its rows are no
 pub struct RowDump {
     sequence: u64,
     format: u8,
-    rows: fjall::Iter,
+    rows: PinnedScan,
     ended: bool,
     sum: RowSum,
     damage: DamageMark,
@@ -136,7 +137,7 @@ impl Iterator for RowDump {
                 self.ended = true;
                 break;
             };
-            match row.into_inner() {
+            match row {
                 Ok((key, value)) => push(&mut batch, &key, &value),
                 Err(source) => {
                     self.ended = true;

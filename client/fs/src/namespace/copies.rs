@@ -178,7 +178,7 @@ mod tests {
         assert!(copies.len() == 2 && copies.iter().all(|copy| copy.datafile == DatafileId(2)));
     }
 
-    /// An image with five million extents in one datafile took the memory of a small machine.
+    /// The limit did not apply to the last datafile, to which clones can refer any number of times.
     #[test]
     fn the_references_to_one_datafile_stay_within_the_limit() {
         for extents in [30, 300] {

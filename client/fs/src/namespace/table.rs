@@ -22,9 +22,10 @@ mod tests;
 
 use super::extent_hints::ExtentHints;
 use super::rows::{self, META_KEY, RowError};
+use crate::pinned_rows::{PinnedRows, PinnedScan};
 use base::Base;
 pub(super) use damage::DamageMark;
-use fjall::{Keyspace, Readable, Slice};
+use fjall::{Keyspace, Slice};
 use gaps::Gaps;
 pub(super) use gaps::LeadingGap;
 #[cfg(test)]
@@ -323,12 +324,12 @@ impl NamespaceTable {
 
     /// Returns a consistent view that does not change with later commits, and the sum that its rows must have. Call
     /// [`NamespaceTable::flush`] first.
-    pub(super) fn snapshot(&self) -> (fjall::Iter, RowSum) {
+    pub(super) fn snapshot(&self) -> (PinnedScan, RowSum) {
         let base = self
             .base()
             .expect("a table that was just flushed has its database open");
         (
-            base.db.snapshot().range(&base.rows, ..SUM_KEY),
+            PinnedRows::of(&base.db, &base.rows).range(b"", SUM_KEY),
             base.row_sum(),
         )
     }
@@ -361,9 +362,9 @@ impl NamespaceTable {
     pub(super) fn frozen_rows(&self) -> Result<FrozenRows, TableError> {
         let base = self.base()?;
         Ok(FrozenRows {
-            view: base.db.snapshot(),
+            view: PinnedRows::of(&base.db, &base.rows),
             sum: base.row_sum(),
-            rows: base.rows,
+            _keyspace: base.rows,
             extent_hints: ExtentHints::default(),
             damage: self.shared.damage.clone(),
         })
@@ -542,9 +543,10 @@ impl TableLayers {
 
 /// A consistent view of the rows that does not change with later commits.
 pub(super) struct FrozenRows {
-    view: fjall::Snapshot,
+    view: PinnedRows,
     sum: RowSum,
-    rows: Keyspace,
+    /// A keyspace that is replaced keeps its files until this is dropped.
+    _keyspace: Keyspace,
     extent_hints: ExtentHints,
     damage: DamageMark,
 }
@@ -568,18 +570,15 @@ impl ReadRows for FrozenRows {
     }
 
     fn base_row(&self, key: &[u8]) -> Result<Option<Slice>, TableError> {
-        let row = self.view.get(&self.rows, key);
+        let row = self.view.get(key);
         row.map_err(|error| self.damage.failed("read a row", error))
     }
 
     fn base_rows(&self, from: &[u8], to: &[u8], reverse: bool) -> Result<BaseRows<'_>, TableError> {
-        let rows = self
-            .view
-            .range(&self.rows, from..to)
-            .map(fjall::Guard::into_inner);
+        let rows = self.view.range(from, to);
         Ok(match reverse {
             true => Box::new(rows.rev()),
-            false => Box::new(rows),
+            false => rows,
         })
     }
 

@@ -109,7 +109,7 @@ fn damage_that_a_read_has_met_keeps_the_table_from_opening_again() {
 fn has_its_sum(table: &NamespaceTable) -> bool {
     table.flush().unwrap();
     let (rows, expected) = table.snapshot();
-    let rows = rows.map(|row| row.into_inner().unwrap());
+    let rows = rows.map(Result::unwrap);
     rows.map(|(key, value)| sum_of(&key)(Some(&value)))
         .sum::<RowSum>()
         == expected
@@ -160,5 +160,31 @@ fn rows_that_an_older_version_has_written_get_their_sum() {
                 .insert(key, value.unwrap())
                 .unwrap();
         }
+    }
+}
+
+/// A snapshot of fjall keeps every later version of its tree, with all memtables.
+#[test]
+fn a_scan_keeps_its_rows_but_not_what_is_written_meanwhile() {
+    use fjall::AbstractTree as _;
+    for megabytes in [12, 120] {
+        let dir = scratch();
+        let table = NamespaceTable::open(dir.path()).unwrap();
+        table.commit(operation(1, &[(1, 100), (2, 50)]));
+        table.flush().unwrap();
+        let (frozen, (dump, _)) = (table.frozen_rows().unwrap(), table.snapshot());
+        table.commit(operation(2, &[(1, 70), (3, 5)]));
+        for number in 0..megabytes {
+            table.commit(Layer::from([(
+                vec![b'x', number],
+                Some(vec![0; 1 << 20].into()),
+            )]));
+            table.flush().unwrap();
+        }
+        let kept_bytes = table.base().unwrap().rows.tree.version_memtable_size_sum();
+        assert!(kept_bytes < 64 << 20, "{kept_bytes} after {megabytes} MiB");
+        let live = |id| frozen.get_as::<u64>(&live_key(DatafileId(id))).unwrap();
+        assert_eq!([1, 2, 3].map(live), [Some(100), Some(50), None]);
+        assert_eq!(dump.map(Result::unwrap).count(), 3);
     }
 }
