@@ -44,8 +44,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-/// Size at which the active layer is frozen and written, counting keys and values. The map itself takes about as much
-/// again.
+/// What a row needs in a layer beside its key and value. For a deleted row, that is most of its memory, and it needs as
+/// much again in the batch and in the memtable that the layer becomes.
+const ROW_OVERHEAD_BYTES: usize = 96;
+/// Size at which the active layer is frozen and written.
 const LAYER_BYTES: usize = 4 << 20;
 /// Size of the active layer at which writers wait for the frozen layer to be written.
 const LAYER_BYTES_MAX: usize = 16 << 20;
@@ -265,8 +267,9 @@ impl NamespaceTable {
             layers.active_bytes += key.len() + value.as_ref().map_or(0, |value| value.len());
             let sum = sum_of(&key);
             layers.active_sum += sum(value.as_deref());
-            if let Some(replaced) = layers.active.insert(key, value) {
-                layers.active_sum -= sum(replaced.as_deref());
+            match layers.active.insert(key, value) {
+                Some(replaced) => layers.active_sum -= sum(replaced.as_deref()),
+                None => layers.active_bytes += ROW_OVERHEAD_BYTES,
             }
         }
         let bytes = layers.active_bytes;

@@ -188,3 +188,16 @@ fn a_scan_keeps_its_rows_but_not_what_is_written_meanwhile() {
         assert_eq!(dump.map(Result::unwrap).count(), 3);
     }
 }
+
+/// The removal of a large snapshot filled layers with 800,000 deleted rows, which killed the mount of a small machine.
+#[test]
+fn a_layer_of_deleted_rows_ends_by_their_memory() {
+    let dir = scratch();
+    let table = NamespaceTable::open(dir.path()).unwrap();
+    let deleted = |number: u32| ([&b"x"[..], &number.to_be_bytes()].concat(), None);
+    for step in 0..200 {
+        table.commit((step * 1_000..(step + 1) * 1_000).map(deleted).collect());
+        let rows = table.shared.layers.read().active.len();
+        assert!(rows < 180_000, "{rows}");
+    }
+}
