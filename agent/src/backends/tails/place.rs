@@ -88,6 +88,13 @@ impl TailPlace {
         }
     }
 
+    /// Notes a call that has waited for too long, and never ends.
+    #[cfg(test)]
+    pub(super) fn hang(&self) {
+        let begun = Instant::now().checked_sub(HANGS_AFTER);
+        self.calls.lock().extend(begun);
+    }
+
     /// Runs a call that uses the disk, so that other threads can tell if it hangs.
     fn timed<T>(&self, call: impl FnOnce() -> T) -> T {
         let begun = Instant::now();
@@ -129,11 +136,11 @@ impl TailPlace {
         bytes.ok().flatten().unwrap_or(0)
     }
 
-    /// Returns the store, unless the place was absent at its last use or check. It does not block.
+    /// Returns the store, unless the place hangs, or was absent at its last use or check. It does not block.
     pub(super) fn present_store(&self) -> Option<&ReplicaStore> {
         self.store
             .get()
-            .filter(|_| !self.is_gone.load(Ordering::Relaxed))
+            .filter(|_| !self.is_gone.load(Ordering::Relaxed) && self.check_not_hanging().is_ok())
     }
 
     /// Opens the place if its disk is there. After a failure, the next use tries again.

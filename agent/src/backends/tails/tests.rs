@@ -274,3 +274,16 @@ fn an_absent_ssd_is_reported_with_the_segments_that_remain() {
         assert_eq!(tails.absent(), None);
     }
 }
+
+/// The status showed no finding, although a takeover could not have read the tail.
+#[test]
+fn the_tails_on_an_ssd_that_hangs_are_reported_as_absent() {
+    let disks = Disks::new();
+    let tails = disks.start(true);
+    begin(&tails, 1);
+    assert_eq!(tails.absent(), None);
+    tails.places().iter().for_each(|place| place.hang());
+    let absent = tails.absent().unwrap();
+    assert_eq!(PathBuf::from(absent.dir), disks.path("ssd"));
+    assert_eq!(absent.readable, []);
+}
