@@ -115,10 +115,11 @@ pub fn assess(record: &EncodingRecord, policy: &Policy, sites: &SiteMap) -> Asse
     }
     // Even a policy that names no location and no node must survive the loss of a disk.
     let is_alone = later.is_some_and(|later| later.backends == 0);
+    let has_no_spare_disk = now.is_some_and(|now| now.backends == 0);
     Assessment {
         budget,
         spare,
-        below_policy: is_alone || !placement::holds(policy, now),
+        below_policy: has_no_spare_disk || !placement::holds(policy, now),
         unreadable: readable < record.geometry.data(),
         to_rebuild: small(count(ShardHealth::needs_rebuild)).unsigned_abs(),
         bad: small(count(|h| h == ShardHealth::Bad)).unsigned_abs(),

@@ -583,7 +583,7 @@ impl Index {
             }
             self.queue_of(name, one).insert(name);
         }
-        if (one.below_policy || one.budget.backends == 0) && state.is_present(record)? {
+        if one.below_policy && state.is_present(record)? {
             let former = state.tombstone_of(record)?;
             self.exposure
                 .add(record, former.as_ref(), policy, &self.sites);

@@ -439,6 +439,21 @@ fn copies_on_one_disk_are_below_policy_until_they_are_spread() {
     );
 }
 
+/// Such data counted as safe if its policy named neither a location nor a machine.
+#[test]
+fn data_that_needs_all_remaining_disks_is_below_policy() {
+    let mut layout = at_one_home(&[2, 2, 2]);
+    layout.fill_to(UNIT);
+    layout.settle();
+    assert_eq!(layout.world.index.health(VOLUME).below_policy, 0);
+    layout.dead.insert(1);
+    layout.settle();
+    assert_eq!(layout.world.index.health(VOLUME).below_policy, 16);
+    layout.dead.clear();
+    layout.settle();
+    assert_eq!(layout.world.index.health(VOLUME).below_policy, 0);
+}
+
 /// A node of an older version refuses such a policy when it applies the entry, so a newer node must do the same.
 #[test]
 fn more_shards_than_disks_need_an_entry_that_older_versions_cannot_read() {
