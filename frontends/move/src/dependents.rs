@@ -6,6 +6,8 @@ use super::kept::{Kept, require};
 use super::overlays::OverlayLayers;
 use super::pool::MountedPools;
 use super::stamp;
+use super::unseen::ServedDirectories;
+use super::usage::LeaseRule;
 use qsfs_admin::mount_users::{self, Device, LocalInode};
 use qsfs_fuse_client::internal::{MountId, MountTables};
 use std::collections::BTreeSet;
@@ -24,6 +26,7 @@ pub(super) struct Dependents {
     /// Everything on the way to a configured path.
     configured: BTreeSet<LocalInode>,
     layers: OverlayLayers,
+    served: ServedDirectories,
     pools: MountedPools,
 }
 
@@ -32,6 +35,7 @@ impl Dependents {
         device: Device,
         mount: MountId,
         configured: &BTreeSet<PathBuf>,
+        rule: LeaseRule,
     ) -> io::Result<Self> {
         let open = mount_users::written_files(device)
             .chain(mount_users::open_pipes(device))
@@ -62,13 +66,19 @@ impl Dependents {
             entered,
             configured,
             layers: OverlayLayers::new(tables.overlays, device, &pools),
+            served: match rule {
+                LeaseRule::Required => ServedDirectories::search(device, &pools),
+                LeaseRule::IfSupported | LeaseRule::Unused => ServedDirectories::default(),
+            },
             pools,
         })
     }
 
-    /// Fails if an overlay needs this path, or all that is below it.
+    /// Fails if an overlay needs or may need this path, or all that is below it.
     pub(super) fn check_layers(&mut self, path: &Path) -> Result<(), Kept> {
-        self.layers.check(path, &self.pools)
+        self.layers.check(path, &self.pools)?;
+        let program = self.served.program_of(path);
+        program.map_or(Ok(()), |name| Err(Kept::Served(name.to_owned())))
     }
 
     /// Fails if a file or an empty directory must not be removed.

@@ -16,6 +16,8 @@ pub(super) enum Kept {
     Mounted,
     #[error("it belongs to a mounted overlay; stop its container, or unmount {}", .0.display())]
     Layer(PathBuf),
+    #[error("the FUSE filesystem {0} may be showing it; unmount that, or add --assume-idle")]
+    Served(String),
     #[error("it is the working directory of a program; leave it, or stop the program")]
     WorkingDirectory,
     #[error("/etc/fstab, a mount unit or the configuration of QSFS needs this path")]

@@ -35,5 +35,6 @@ mod reporter;
 mod run;
 mod source;
 mod stamp;
+mod unseen;
 mod usage;
 mod walk;

@@ -1,16 +1,19 @@
 //! Creates the missing parents of the destination.
 //!
 //! Files are often private only because a directory above them is, such as a home. Each private parent of the source
-//! passes its rights to the new parent of the same name, or else to the topmost new parent. That directory is closed
-//! from the moment of its creation, so an interruption opens nothing.
+//! passes its rights to the new parent of the same name, or else to the innermost new parent, which other users are
+//! least likely to share. That directory is closed from the moment of its creation, so an interruption opens nothing.
 
 use super::attributes;
 use super::reporter::MoveReporter;
-use anyhow::Context as _;
+use anyhow::{Context as _, bail};
 use std::fs::DirBuilder;
 use std::io::{self, ErrorKind};
-use std::os::unix::fs::DirBuilderExt as _;
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
 use std::path::Path;
+
+/// The bits of a mode that let the group or others enter a directory.
+const SHARED_BITS: u32 = 0o011;
 
 pub(super) fn create(
     source: &Path,
@@ -28,11 +31,19 @@ pub(super) fn create(
         .skip(1)
         .take_while(|dir| !dir.exists())
         .collect();
+    if let Some(foreign) = foreign_parent(source, &private, destination) {
+        bail!(
+            "{} is a private directory of another user, who would get the private files of {}; give it to root and \
+             open it for all, or choose another destination",
+            foreign.display(),
+            source.display()
+        );
+    }
     let heir_of = |parent: &Path| {
         let namesake = missing
             .iter()
             .rfind(|dir| dir.file_name() == parent.file_name());
-        namesake.or(missing.last())
+        namesake.or(missing.first())
     };
     for dir in missing.iter().rev() {
         let mut models = private.clone();
@@ -59,6 +70,21 @@ pub(super) fn create(
         ));
     }
     Ok(())
+}
+
+/// Returns a private parent of the destination whose owner is none of those of a source that has `private` parents. An
+/// earlier move may have created it for another home.
+fn foreign_parent<'a>(source: &Path, private: &[&Path], destination: &'a Path) -> Option<&'a Path> {
+    let owner = |dir: &Path| dir.metadata().ok().map(|found| found.uid());
+    let owners = Vec::from_iter(private.iter().chain([&source]).flat_map(|dir| owner(dir)));
+    let is_foreign = |dir: &&Path| {
+        owner(dir).is_some_and(|user| user != 0 && !owners.contains(&user))
+            && dir
+                .metadata()
+                .is_ok_and(|found| found.mode() & SHARED_BITS == 0)
+    };
+    let parents = destination.ancestors().skip(1);
+    parents.filter(|_| !private.is_empty()).find(is_foreign)
 }
 
 fn is_as_private(dir: &Path, model: &Path) -> bool {
@@ -102,7 +128,7 @@ mod tests {
     use std::os::unix::fs::PermissionsExt as _;
 
     #[test]
-    fn a_private_parent_passes_its_rights_to_its_namesake_or_the_topmost_new_parent() {
+    fn a_private_parent_passes_its_rights_to_its_namesake_or_the_innermost_new_parent() {
         for (destination, private, notice) in [
             (
                 "volume/homes/anna/photos",
@@ -111,7 +137,7 @@ mod tests {
             ),
             (
                 "volume/old/disk/photos",
-                Some("volume/old"),
+                Some("volume/old/disk"),
                 "is created as a private directory",
             ),
             ("volume/photos", None, "admits fewer users"),

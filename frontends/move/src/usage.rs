@@ -148,7 +148,8 @@ impl FileUsers {
         match &mut *searched {
             Some((time, dependents)) if time.elapsed() <= SEARCH_AGE_MAX => check(dependents),
             outdated => {
-                let dependents = Dependents::search(self.device, self.mount, &self.configured)?;
+                let dependents =
+                    Dependents::search(self.device, self.mount, &self.configured, self.rule)?;
                 check(&mut outdated.insert((Instant::now(), dependents)).1)
             }
         }

@@ -458,4 +458,14 @@ fn new_parents_are_as_private_as_those_of_the_source() {
         ));
         assert_eq!(found, readers, "{to}");
     }
+
+    // The second user's files were put into the directory that the first move had given to the first user.
+    sh("umask 022; cd old; mkdir -p bob/a; echo text > bob/a/file; chown 1002 bob; chmod 700 bob");
+    let moved = cluster.run("move ~/old/bob/a ~/mnt/both/b");
+    moved
+        .code_is(1)
+        .fails_naming(&["both is a private directory of another user"]);
+    assert_eq!(sh("ls mnt/both old/bob/a"), "mnt/both: a old/bob/a: file");
+    cluster.run("move ~/old/bob/a ~/mnt/share/other/bob/a").ok();
+    sh("cd mnt; setpriv --reuid 1002 --regid 1002 --clear-groups cat share/other/bob/a/file");
 }
