@@ -10,6 +10,7 @@ mod remount;
 mod replace;
 mod restart;
 mod retained;
+pub(crate) mod unmet;
 
 pub(crate) mod tail;
 
@@ -48,6 +49,7 @@ use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
+use unmet::ClusterDemands;
 
 /// How long a mount with `allow_offline` that has found no key waits to hear whether the volume exists.
 const NAME_CHECK_MAX: Duration = Duration::from_secs(5);
@@ -329,6 +331,12 @@ async fn foreground(
             report_fenced_data(&state_dir);
         }
     };
+    let demands = ClusterDemands::of(request, &options);
+    tokio::spawn(async {
+        for text in demands.unmet().await {
+            tracing::warn!("{text}");
+        }
+    });
     let drills = tokio::spawn(crate::drill::schedule::run(options.clone()));
     let fork_check = tokio::spawn(crate::cache::forks::check(options.clone()));
     let shutdown = shutdown_signals::stop_on_signals(options.end_at_once.clone())?;
@@ -452,7 +460,15 @@ async fn start_in_background(
         read.map(|_| text)
             .unwrap_or_else(|error| format!("; reading {}: {error}", log_path.display()))
     };
-    background::start(command, last_words).await?;
+    let warn = async {
+        for text in ClusterDemands::of(request, &options).unmet().await {
+            crate::output::notice(&text);
+        }
+        Ok(())
+    };
+    // A process that replaces another one must go on, because it may have the mount already.
+    let may_stop = !arguments.replace;
+    tokio::try_join!(background::start(command, may_stop, last_words), warn)?;
     repeat_notices(&log_path, log_start);
     report_fenced_data(&options.state_dir);
     report_missing_data(&options.state_dir).await;

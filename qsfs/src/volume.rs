@@ -219,6 +219,14 @@ fn warn_of_push_interval(name: &VolumeName, settings: &VolumeSettings) {
     }
 }
 
+async fn warn_of_fsync(connection: &ClusterConnection, arguments: &VolumeSettingArguments) {
+    if let Some(text) =
+        crate::mount::unmet::fsync_warning(connection.client(), arguments.fsync).await
+    {
+        notice(&format!("warning: {text}"));
+    }
+}
+
 pub(crate) fn parse_survive(text: &str) -> Result<RequiredSurvival, ParseError> {
     let bad = || ParseError::new(format!("{text:?} is not of the form location=1,node=1"));
     let mut survive = RequiredSurvival::default();
@@ -319,6 +327,7 @@ async fn create_and_report(
         Some(placed) => connection.apply(placed.mutation(volume.id)).await,
         None => Ok(()),
     };
+    warn_of_fsync(connection, &arguments.settings).await;
     let summary = describe_policy(connection, &volume).await;
     print(&format!(
         "volume {} created: {}\n\
@@ -513,6 +522,7 @@ async fn set(
         .apply(Mutation::AlterVolume { volume, settings })
         .await?;
     arguments.change().set_others(connection, volume).await?;
+    warn_of_fsync(connection, arguments).await;
     storage_limit::set(connection, volume, arguments.storage_limit).await?;
     offsite::set(connection, volume, arguments.offsite_within_ms).await?;
     print("changed; a running mount uses the new settings within seconds\n")

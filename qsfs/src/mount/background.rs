@@ -3,7 +3,10 @@
 use super::kind::MountRequest;
 use crate::daemon::{self, StartReport};
 use crate::exit::{self, CommandError};
+use crate::shutdown_signals::ShutdownSignals;
 use anyhow::Context as _;
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
 use qsfs_admin::internal::ClusterChoice;
 use qsfs_mirror::internal::MirrorAddress;
 use qsfs_proto::ErrorKind;
@@ -96,9 +99,10 @@ pub(super) fn command(
 }
 
 /// Starts the process, and waits until the volume is mounted. If the process dies without a report, the error ends with
-/// what `last_words` returns.
+/// what `last_words` returns. If `may_stop`, a signal that interrupts this command stops the process too.
 pub(super) async fn start(
     mut command: Command,
+    may_stop: bool,
     last_words: impl FnOnce() -> String,
 ) -> anyhow::Result<()> {
     daemon::keep_descriptors_from_children();
@@ -106,9 +110,17 @@ pub(super) async fn start(
         .current_dir("/")
         .stdin(Stdio::null())
         .stdout(Stdio::piped());
+    let mut signals = ShutdownSignals::listen()?;
     let mut child = command.spawn().context("starting the mount")?;
     let output = child.stdout.take().context("its output is piped")?;
-    let report = tokio::task::spawn_blocking(move || StartReport::receive(output)).await?;
+    let report = tokio::select! {
+        report = tokio::task::spawn_blocking(move || StartReport::receive(output)) => report?,
+        () = signals.next() => {
+            anyhow::ensure!(may_stop, "interrupted; the new process goes on in the background");
+            kill(Pid::from_raw(child.id().cast_signed()), Signal::SIGTERM)?;
+            anyhow::bail!("interrupted; the volume is not mounted");
+        }
+    };
     let StartReport::Failed { code, error } = report else {
         return Ok(());
     };

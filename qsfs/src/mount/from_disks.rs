@@ -40,7 +40,7 @@ pub(super) async fn run(
         let log_level = log_level.or(Some("warn"));
         let mount_point = check_mount_point(&arguments.dir)?.path;
         let command = background::command(request, cluster, log_level, &mount_point)?;
-        return background::start(command, String::new).await;
+        return background::start(command, true, String::new).await;
     }
     let served = serve(request).await;
     if let (Err(error), true) = (&served, arguments.report_start) {

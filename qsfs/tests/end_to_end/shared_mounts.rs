@@ -3,12 +3,12 @@
 use crate::harness::{kernel_is_before, patient_cluster};
 use nix::errno::Errno;
 use nix::fcntl::{AT_FDCWD, FcntlArg, RenameFlags, fcntl, renameat2};
-use nix::sys::signal::Signal;
-use nix::unistd::{SysconfVar, Whence, lseek, sysconf};
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::{Pid, SysconfVar, Whence, lseek, sysconf};
 use qsfs_jepsen_tests::dev_cluster::shell;
 use qsfs_jepsen_tests::failover::ClientMachine;
 use qsfs_jepsen_tests::requirements::has_programs;
-use qsfs_jepsen_tests::wait::holds;
+use qsfs_jepsen_tests::wait::{holds, wait_for_success};
 use qsfs_jepsen_tests::{DevCluster, wait_for};
 use qsfs_proto::api::SharedReport;
 use rand::Rng;
@@ -584,6 +584,52 @@ fn options_that_contradict_sharing_are_refused() {
     mount("--shared")
         .code_is(11)
         .fails_naming(&["mounted without --shared"]);
+}
+
+/// These options were accepted in silence, and an interrupted command left a process that kept the state directory.
+#[test]
+fn options_that_the_cluster_cannot_meet_are_named() {
+    let Some(cluster) = patient_cluster("--locations 1 --backends 3 --policy 2+1") else {
+        return;
+    };
+    cluster.run("umount ~/mnt").ok();
+    cluster.scratch("second");
+    let line = "mount dev ~/second --kit ~/dev/volume.kit --state-dir ~/state";
+    let said = cluster.base().join("said");
+    let mut waiting = (cluster.binary().command())
+        .args(cluster.words(&format!("{line} --shared --never-lead")))
+        .stderr(File::create(&said).unwrap())
+        .spawn()
+        .unwrap();
+    let has = |path: &Path| {
+        let text = fs::read_to_string(path).unwrap_or_default();
+        holds(text.contains("waiting for a shared mount that leads"), text)
+    };
+    wait_for("the notice", || has(&said));
+    wait_for("the log", || has(&cluster.base().join("state/mount.log")));
+    kill(Pid::from_raw(waiting.id().cast_signed()), Signal::SIGINT).unwrap();
+    assert!(!waiting.wait().unwrap().success());
+
+    for (options, words) in [
+        (
+            "--home lco1",
+            "no location lco1; give --home one of: client, loc1",
+        ),
+        ("--fsync remote", "each fsync will fail"),
+        ("--home loc1 --fsync remote,degrade=30s", ""),
+    ] {
+        let mounted = wait_for_success("the state directory", || {
+            cluster.run(&format!("{line} {options}"))
+        });
+        let said = mounted.stderr;
+        assert!(
+            said.contains(words) && said.is_empty() == words.is_empty(),
+            "{said}"
+        );
+        cluster.run("umount ~/second").ok();
+    }
+    let said = cluster.run("volume set dev --fsync remote").ok().stderr;
+    assert!(said.contains("each fsync will fail"), "{said}");
 }
 
 #[test]

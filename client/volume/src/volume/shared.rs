@@ -117,14 +117,14 @@ impl SharedVolume {
         };
         let started = async {
             shared.run_on(volume, services, checked)?;
-            shared
-                .mount
-                .until_ready()
-                .await
-                .map_err(|error| MountError::Metad {
-                    step: "join the other shared mounts",
-                    reason: MetadError::Unreachable(error.to_string()),
-                })?;
+            let joined = tokio::select! {
+                joined = shared.mount.until_ready() => joined.map_err(|error| error.to_string()),
+                () = shared.options.stop_serving.cancelled() => Err("this mount was stopped first".to_owned()),
+            };
+            joined.map_err(|reason| MountError::Metad {
+                step: "join the other shared mounts",
+                reason: MetadError::Unreachable(reason),
+            })?;
             shared.mount.until_trees_are_allowed().await;
             // The replica now has the term of the leader.
             if let Some(session) = shared.session() {
