@@ -359,8 +359,10 @@ fn a_dead_disk_and_a_dead_main_home_are_one_message_each_in_the_words_of_the_pag
         holds(doctor.contains("On par at par, repeat"), doctor)
     });
     restart_with(&mut par, &hook);
+    // The photo may have been pushed as 1+1, without a shard on the disk that will die.
     ams.qsfs.wait_status("full protection", |status| {
-        status.findings.is_empty() && status.volumes[0].loss_budget.locations == 1
+        let volume = &status.volumes[0];
+        status.findings.is_empty() && volume.loss_budget.locations == 1 && volume.to_reencode == 0
     });
     let about_disks = || {
         let mut messages = hook.messages.lock().clone();
