@@ -17,7 +17,7 @@ pub(crate) struct MoveArguments {
     source: PathBuf,
     /// Directory in a mounted volume that gets the contents. It is created if it is missing
     destination: PathBuf,
-    /// Also move files that may be in use unnoticed, as on NFS, SMB and FUSE, or when it runs in a container
+    /// Also move files that may be in use unnoticed, as on NFS, SMB and FUSE, or behind a FUSE filesystem
     #[arg(long)]
     assume_idle: bool,
     /// Also move files whose NFSv4 ACL keeps out users whom their mode admits. Only the mode protects the copies

@@ -5,8 +5,8 @@
 use super::kept::{Kept, require};
 use super::overlays::OverlayLayers;
 use super::pool::MountedPools;
+use super::served::ServedDirectories;
 use super::stamp;
-use super::unseen::ServedDirectories;
 use super::usage::LeaseRule;
 use qsfs_admin::mount_users::{self, Device, LocalInode};
 use qsfs_fuse_client::internal::{MountId, MountTables};

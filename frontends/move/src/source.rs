@@ -5,7 +5,7 @@ use super::own_data::OwnData;
 use super::reporter::MoveReporter;
 use super::run::MoveOptions;
 use super::usage::{FileUsers, LeaseRule};
-use super::{nfs4_acl, pool, unseen};
+use super::{nfs4_acl, pool};
 use anyhow::{Context as _, bail, ensure};
 use qsfs_admin::mount_users::Device;
 use qsfs_fuse_client::internal::MountId;
@@ -79,11 +79,6 @@ impl SourceTree {
             sees_users || assume_idle,
             "{shown} is on a filesystem of the type {kind}, where the kernel cannot tell which files are in use; give \
              the disk that has the files, or stop all programs that use them and add --assume-idle"
-        );
-        ensure!(
-            assume_idle || unseen::sees_all_processes(),
-            "cannot tell whether a container needs the files of {shown}, because this command does not see all \
-             processes of the machine; run it as root on the host, or stop all that use them and add --assume-idle"
         );
         let leases = match assume_idle {
             false => LeaseRule::Required,

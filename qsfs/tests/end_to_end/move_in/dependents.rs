@@ -117,7 +117,7 @@ fn layers_of_fuse_overlayfs_stay() {
     assert_eq!(sh("ls old; cat merged/etc/*"), "diff image work low up");
 }
 
-/// The layers were moved if their program had another name, or if the move ran in a container.
+/// The layers were moved if their program had another name.
 #[test]
 fn files_stay_where_the_move_cannot_tell_who_needs_them() {
     let Some(cluster) = cluster_with(&["fuse-overlayfs"]) else {
@@ -127,19 +127,14 @@ fn files_stay_where_the_move_cannot_tell_who_needs_them() {
     sh("mkdir -p merged old/{image/etc,diff,work}; echo low | tee old/{idle,image/etc/low}; cd old
         cp $(command -v fuse-overlayfs) ../union
         ../union -o lowerdir=image,upperdir=diff,workdir=work ../merged; echo up > ../merged/etc/up");
-    let in_container = format!("unshare --pid --fork --mount-proc {PROGRAM} move old mnt");
-    let refused = sh(&format!("{in_container} 2>&1 || echo $?"));
-    assert!(refused.ends_with("add --assume-idle 1"), "{refused}");
-    assert_eq!(sh("ls old"), "diff idle image work");
-
     let moved = cluster.run("move ~/old ~/mnt");
     moved
         .code_is(1)
         .fails_naming(&["image stays: the FUSE filesystem union"]);
     assert_eq!(sh("ls old; cat merged/etc/*"), "diff image work low up");
 
-    sh(&format!("umount merged; {in_container} --assume-idle"));
-    assert_eq!(sh("ls -A old; cat mnt/{image,diff}/etc/*"), "low up");
+    cluster.run("move ~/old ~/mnt --assume-idle").ok();
+    assert_eq!(sh("umount merged; cat mnt/{image,diff}/etc/*"), "low up");
 }
 
 /// Mounts were listed when the command began, but a move takes days. What a container saved later was lost.

@@ -1,25 +1,14 @@
-//! Tells where a move cannot know who needs the files. It then keeps them, unless the user says that they are idle.
+//! Finds the directories that an unknown FUSE filesystem may be showing. They stay, unless the user calls them idle.
 //!
-//! A lease shows that a file is open, in any namespace. But an overlay also needs the closed files of its layers.
+//! A lease shows that a file is open. But an overlay also needs the closed files of its layers.
 
 use super::pool::MountedPools;
 use qsfs_admin::mount_users::{Device, LocalInode, entries, processes};
 use std::collections::BTreeMap;
-use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
-/// The inode number that Linux gives to its first PID namespace, `PROC_PID_INIT_INO`.
-const HOST_PID_NAMESPACE: u64 = 0xEFFF_FFFC;
 /// The beginnings of the names of the FUSE programs of which the move knows what they need.
 const KNOWN_FUSE_PROGRAMS: [&str; 2] = ["qsfs", "mergerfs"];
-
-/// Whether `/proc` shows the mounts of all processes of the machine. It does not in a container, or with `hidepid`.
-pub(super) fn sees_all_processes() -> bool {
-    let namespace = Path::new("/proc/self/ns/pid").metadata();
-    // A kernel without PID namespaces lacks that link.
-    !namespace.is_ok_and(|namespace| namespace.ino() != HOST_PID_NAMESPACE)
-        && std::fs::File::open("/proc/1/mountinfo").is_ok()
-}
 
 /// The directories of one filesystem that unknown FUSE programs have open, each with the name of such a program.
 #[derive(Default)]
