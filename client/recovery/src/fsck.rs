@@ -24,6 +24,7 @@ use qsfs_fs::store_api::DataExtent;
 use qsfs_proto::identity::Identity;
 use qsfs_volume::compaction::audit::audit;
 use qsfs_volume::error::MountError;
+use qsfs_volume::internal::COUNTED_ID_MAX;
 use qsfs_volume::session::Session;
 use qsfs_zstor::id::DatafileId;
 use serde::Serialize;
@@ -34,9 +35,6 @@ use stripes::{BadStripe, StripeChecker, recorded_sizes};
 /// The maximum number of times that the newest namespace is read. It is read again because the writer may release a
 /// datafile after the namespace is read and before the records are listed, which looks like a missing record.
 const LOOKS_MAX: usize = 4;
-/// The highest datafile id that may have been used twice. Older versions counted ids from 1, and could reuse an id.
-/// Higher ids are unique, so the contents of their datafiles need no comparison with the journal.
-pub(crate) const COUNTED_ID_MAX: DatafileId = DatafileId(1 << 28);
 
 /// How thoroughly a volume is checked, and whether it is repaired.
 pub struct FsckOptions<'a> {

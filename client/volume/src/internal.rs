@@ -22,7 +22,7 @@ pub use crate::session::damage::accept_loss::{
 };
 pub use crate::session::requests::sync::ALLOW_DEGRADED_ADVICE;
 pub use crate::session::role::main_home::{HomeMountKind, HomeRule};
-pub use crate::store::ids::is_unique;
+pub use crate::store::ids::{COUNTED_ID_MAX, is_unique};
 pub use crate::stranded::exports::{ExportNotes, unpushed_in};
 pub use crate::stranded::queued::{queue_bytes, queue_dir, stranded_trees, unexported_trees};
 pub use crate::tail::link::tail_link;

@@ -8,7 +8,6 @@ use super::index::PieceIndex;
 use super::mirror::set::MirrorSet;
 use super::pieces::record_of;
 use super::remark::StateRemark;
-use crate::fsck::COUNTED_ID_MAX;
 use crate::salvage::branches::Branches;
 use crate::salvage::chain::{
     ContinuedHeads, MetaSpan, chain_to, follows_closely, heads, is_left_behind, is_settled,
@@ -20,6 +19,7 @@ use qsfs_fs::internal::RenamableRecord;
 use qsfs_fs::namespace::Namespace;
 use qsfs_proto::api::SegmentId;
 use qsfs_shards::ShardClients;
+use qsfs_volume::internal::COUNTED_ID_MAX;
 use qsfs_volume::recover::replay::{MetaDatafile, visit};
 use qsfs_volume::store::append::KIND_RECORD;
 use qsfs_zstor::id::{DatafileId, Epoch, VolumeId};

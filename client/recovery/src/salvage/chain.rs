@@ -1,6 +1,6 @@
 //! Orders meta datafiles into the history of a volume, by their sequence numbers. It does no I/O.
 
-use crate::fsck::COUNTED_ID_MAX;
+use qsfs_volume::internal::COUNTED_ID_MAX;
 use qsfs_zstor::id::{DatafileId, Epoch};
 use std::cmp::Reverse;
 use std::collections::BTreeMap;

@@ -16,10 +16,13 @@ use qsfs_zstor::random::os_random;
 const SKIP_MAX: u64 = 1 << 36;
 /// Only writers of older versions, which count without a gap, use ids below this one.
 const RANDOM_IDS_FROM: u64 = 1 << 24;
+/// The highest id that a recovery takes for a counted one, which may have been used twice. It then compares the
+/// contents with the journal, and uses no journal after a gap. So writers begin above it.
+pub const COUNTED_ID_MAX: DatafileId = DatafileId(1 << 28);
 
 /// Returns the first id of a writer that knows no higher id than `last`.
 pub(super) fn first_id_after(last: DatafileId) -> DatafileId {
-    DatafileId(last.next().0.max(RANDOM_IDS_FROM) + os_random::<u64>() % SKIP_MAX)
+    DatafileId(last.max(COUNTED_ID_MAX).next().0 + os_random::<u64>() % SKIP_MAX)
 }
 
 /// Whether this id means the same bytes in every history of the volume. A history that has the datafile from a tail may
@@ -107,6 +110,13 @@ impl std::fmt::Display for IdGeneration {
 mod tests {
     use super::*;
     use qsfs_disk::media::SimMedia;
+
+    /// One volume in 270 began below that id. An extraction then ended at the first lost journal.
+    #[test]
+    fn a_recovery_takes_no_random_id_for_a_counted_one() {
+        let ids = std::iter::repeat_with(|| first_id_after(DatafileId(0)));
+        assert!(ids.take(10_000).all(|id| id > COUNTED_ID_MAX));
+    }
 
     #[test]
     fn a_saved_generation_holds_until_an_older_version_has_seen_another_writer_or_a_restore() {
