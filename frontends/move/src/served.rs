@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 /// The beginnings of the names of the FUSE programs of which the move knows what they need.
-const KNOWN_FUSE_PROGRAMS: [&str; 2] = ["qsfs", "mergerfs"];
+const KNOWN_FUSE_PROGRAMS: [&str; 3] = ["qsfs", "mergerfs", "bindfs"];
 
 /// The directories of one filesystem that unknown FUSE programs have open, each with the name of such a program.
 #[derive(Default)]
