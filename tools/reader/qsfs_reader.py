@@ -1675,7 +1675,8 @@ INCOMPLETE_SUFFIX = b".qsfs-incomplete"
 NAME_BYTES_MAX = 255
 ACLS = (b"system.posix_acl_access", b"system.posix_acl_default")
 # S3 gateways keep their access keys under this prefix. A mount does not list these attributes either.
-HIDDEN_XATTRS = b"trusted.qsfs.s3."
+INCOMPLETE_XATTR = b"trusted.qsfs.incomplete"
+HIDDEN_XATTRS = (b"trusted.qsfs.s3.", INCOMPLETE_XATTR)
 Tree = Mapping[int, Inode]
 
 
@@ -1693,6 +1694,8 @@ def walk(tree: Tree, visit: Callable[[bytes, int], bool], report: Report) -> Non
             if not is_plain_name(name) or ino not in tree or ino in entered:
                 report.problem(f"{printable(prefix + name)} is left out, because no filesystem can have this entry.")
             elif visit(prefix + name, ino) and stat.S_ISDIR(tree[ino].mode):
+                if INCOMPLETE_XATTR in tree[ino].xattrs:
+                    report.problem(f"{printable(prefix + name)} lacks names that write-behind had not sent.")
                 entered.add(ino)
                 waiting.append((prefix + name + b"/", ino))
 
@@ -1804,6 +1807,8 @@ class Extraction:
         if missing := self.write_contents(unfinished, inode):
             raise Unreadable(f"{missing} of {inode.size} bytes are missing ({self.contents.last_failure}). "
                              f"The rest is in {printable(unfinished)}")
+        if INCOMPLETE_XATTR in inode.xattrs:
+            raise Unreadable(f"write-behind had sent only the part that is in {printable(unfinished)}")
         if os.path.lexists(path):
             raise FileExistsError("the target takes its name for that of another file")
         os.rename(unfinished, path)

@@ -18,6 +18,7 @@ mod copy;
 mod flags;
 mod following;
 mod in_use;
+pub(crate) mod incomplete;
 pub(crate) mod lost;
 mod names;
 pub(crate) mod objects;
@@ -116,9 +117,11 @@ pub enum FsError {
     /// The mount is a follower, or another writer took over.
     #[error("read-only: {0}")]
     ReadOnly(&'static str),
-    /// A shared mount owns the tree with this root, and must give it up first.
+    /// A shared mount owns the tree with this root, and must give it up first. A read also gets this error for an inode
+    /// of which that mount has sent only a part.
     #[error(
-        "a mount with --write-behind has not sent all its changes of these files yet; try again"
+        "a mount with --write-behind has not sent all its changes of these files; wait for it, or accept what has \
+         arrived with `touch -a`"
     )]
     Owned(Ino),
     /// The operation does not fit the state of the namespace.
@@ -436,6 +439,7 @@ impl FileSystem {
                 // Check again under the lock, because a handover may have begun.
                 self.writable()?;
                 let mut together: ActionGroup = plan(found)?.into();
+                incomplete::follow_removal(found, &mut together)?;
                 self.settle_ownership(found, &mut together)?;
                 together.also.extend(sharing::note_result(&together.action));
                 for action in std::iter::once(&together.action).chain(&together.also) {

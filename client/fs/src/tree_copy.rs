@@ -73,6 +73,7 @@ fn copy_contents(
     file: &Attributes,
     copy: Ino,
 ) -> Result<(), FsError> {
+    from.check_whole(file.ino)?;
     let mut end = 0;
     loop {
         let mut at = match from.seek_exact(file.ino, end, Seek::Data) {

@@ -19,7 +19,8 @@ use snapshots::{HitFiles, UnreadableVersions};
 
 use crate::restore::earlier_states::{EarlierFinds, LostParts, PARTS_MAX};
 use crate::salvage::checksum;
-use qsfs_fs::namespace::{FileExtent, Ino, Owner};
+use qsfs_fs::internal::INCOMPLETE_XATTR;
+use qsfs_fs::namespace::{FileExtent, Ino, MemberRole, Namespace, NamespaceError, Owner};
 use qsfs_fs::store_api::DataExtent;
 use qsfs_proto::identity::Identity;
 use qsfs_volume::compaction::audit::audit;
@@ -30,6 +31,7 @@ use qsfs_zstor::id::DatafileId;
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
+use std::path::PathBuf;
 use stripes::{BadStripe, StripeChecker, recorded_sizes};
 
 /// The maximum number of times that the newest namespace is read. It is read again because the writer may release a
@@ -219,6 +221,12 @@ fn check_namespace(
             paths.get(ino).cloned().unwrap_or_default().display()
         )
     }));
+    problems.extend(unsent_parts(namespace)?.keys().map(|path| {
+        format!(
+            "/{}: a mount with --write-behind has sent only a part of it; replace it, or accept that part with `touch -a`",
+            path.display()
+        )
+    }));
     report.unreadable_files = namespace
         .paths(&affected.files)?
         .keys()
@@ -234,6 +242,17 @@ fn check_namespace(
         .collect();
     report.inodes = namespace.inodes();
     Ok(())
+}
+
+/// Returns the files and directories that are marked as incomplete, unless a living mount is still sending them.
+fn unsent_parts(namespace: &Namespace) -> Result<BTreeMap<PathBuf, Ino>, NamespaceError> {
+    let (owners, members) = (namespace.owners(), namespace.members()?);
+    let mut marked = namespace.inodes_with_xattr(INCOMPLETE_XATTR.as_bytes())?;
+    marked.retain(|ino| {
+        let owner = owners.of(*ino).and_then(|tree| members.get(&tree.mount));
+        owner.is_none_or(|owner| owner.role == MemberRole::Expired)
+    });
+    namespace.paths(&BTreeSet::from_iter(marked))
 }
 
 async fn find_affected(

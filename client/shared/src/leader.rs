@@ -5,6 +5,7 @@
 
 mod calls;
 mod lock_queue;
+mod marks;
 mod members;
 mod orphans;
 mod owned_trees;

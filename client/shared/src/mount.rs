@@ -45,7 +45,7 @@ use parking_lot::{Mutex, RwLock};
 use programs::LostLocks;
 use publishing::{FailedFiles, RecentParents};
 use qsfs_fs::filesystem::FileSystem;
-use qsfs_fs::namespace::{MountId, Operation, OperationListener};
+use qsfs_fs::namespace::{Ino, MountId, Operation, OperationListener};
 use qsfs_types::api::SharedReport;
 use qsfs_types::backoff::Backoff;
 use qsfs_types::clock::millis;
@@ -54,6 +54,7 @@ use recalls::RecallWaits;
 use replica::Replica;
 use space_waits::SpaceWaits;
 use standing::Obstacle;
+use std::collections::BTreeSet;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 use tokio::sync::{Notify, Semaphore};
@@ -132,6 +133,8 @@ pub struct SharedMount {
     write_behind: WriteBehind,
     recall_waits: RecallWaits,
     delegations: Delegations,
+    /// The roots of the trees whose owner has last answered that its queue is blocked.
+    blocked_trees: Mutex<BTreeSet<Ino>>,
     /// One permit for each byte that may still be buffered.
     buffer_room: Arc<Semaphore>,
 }
@@ -205,6 +208,7 @@ impl SharedMount {
             write_behind: WriteBehind::default(),
             recall_waits: RecallWaits::default(),
             delegations: Delegations::default(),
+            blocked_trees: Mutex::default(),
             buffer_room: Arc::new(Semaphore::new(options.buffered_bytes_max())),
         })
     }
@@ -227,6 +231,7 @@ impl SharedMount {
                 self.follow_leadership(&filesystem, &recent),
                 self.apply_settled(&filesystem),
                 self.send_queue(),
+                self.keep_marks(),
                 self.keep_trees()
             )
         };

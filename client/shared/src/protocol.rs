@@ -33,6 +33,8 @@ pub(crate) const READ_BYTES_MAX: u32 = 2 << 20;
 pub(crate) const KNOWS_QUESTIONS: u64 = 1;
 /// The same from a leader that also knows [`Request::Delegation`], which version 0.9.0 lacks.
 pub(crate) const KNOWS_DELEGATIONS: u64 = 2;
+/// The same from a leader that also knows [`Call::QueuedWithMarks`], which version 0.10.0 lacks.
+pub(crate) const KNOWS_MARKS: u64 = 3;
 
 /// What a mount sends.
 #[derive(Debug, Serialize, Deserialize)]
@@ -229,6 +231,17 @@ pub(crate) enum Call {
         root: Ino,
         ino: Ino,
     },
+    /// As [`Self::Queued`], and the leader marks the inodes that are not complete yet. There may be no operations.
+    QueuedWithMarks(QueuedOperations, Unsent),
+}
+
+/// What the operations behind those of a call are going to fill.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct Unsent {
+    /// The time of the oldest operation in the queue. An inode that has changed later was changed by somebody else.
+    pub(crate) since: Time,
+    /// All such inodes that the call creates or fills, and the others that the leader has not heard of yet.
+    pub(crate) inodes: Vec<Ino>,
 }
 
 impl Call {
@@ -241,7 +254,7 @@ impl Call {
         match self {
             Self::Write(write) => inline(&write.data),
             Self::Change { change, .. } => change.content_bytes(),
-            Self::Queued(queued) => {
+            Self::Queued(queued) | Self::QueuedWithMarks(queued, _) => {
                 inline(&queued.data) + queued.operations.len() * QUEUED_OPERATION_BYTES
             }
             Self::CreateTree { .. } | Self::Reserve { .. } | Self::Nothing | Self::Free { .. } => 0,

@@ -54,8 +54,9 @@ pub trait VolumeCalls: Clone + Send + Sync + 'static {
         async { Ok(true) }
     }
 
-    fn check_listing_whole(&self, _ino: Ino) -> Result<()> {
-        Ok(())
+    fn check_listing_whole(&self, ino: Ino) -> Result<()> {
+        let filesystem = self.filesystem();
+        Ok(filesystem.map_or(Ok(()), |filesystem| filesystem.check_whole(ino))?)
     }
 
     fn change(

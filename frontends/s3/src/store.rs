@@ -271,14 +271,15 @@ impl<V: VolumeCalls> ObjectStore<V> {
         query: ListQuery<'_>,
         count: usize,
     ) -> S3Result<ListedPage> {
-        let (page, trees) = self.list_arrived(root, query, count).await?;
-        for tree in trees {
-            self.mount.check_listing_whole(tree).map_err(from_volume)?;
+        let (page, doubtful) = self.list_arrived(root, query, count).await?;
+        for ino in doubtful {
+            self.mount.check_listing_whole(ino).map_err(from_volume)?;
         }
         Ok(page)
     }
 
-    /// Returns a page with all that living owners had queued for it, and the roots of the trees that it touches.
+    /// Returns a page with all that living owners had queued for it. With it come the roots of the trees that it touches,
+    /// and its directories that are marked as incomplete.
     async fn list_arrived(
         &self,
         root: Ino,
@@ -287,16 +288,27 @@ impl<V: VolumeCalls> ObjectStore<V> {
     ) -> S3Result<(ListedPage, BTreeSet<Ino>)> {
         let (mut known_trees, mut first_owners) = (BTreeSet::new(), None);
         loop {
-            let mut trees = BTreeSet::new();
+            let (mut trees, mut incomplete) = (BTreeSet::new(), BTreeSet::new());
             let listed = self.mount.look_at(Some(Subject::Everything), |filesystem| {
                 // A tree that begins during a wait has only work that is newer than the request.
                 let owners = first_owners.get_or_insert_with(|| filesystem.namespace().owners());
-                let visit = |ino| trees.extend(owners.of(ino).map(|tree| tree.root));
+                let lacks_names = |ino| {
+                    let is_directory = || {
+                        filesystem
+                            .getattr(ino)
+                            .is_ok_and(|file| file.kind() == libc::S_IFDIR)
+                    };
+                    filesystem.is_incomplete(ino).unwrap_or(true) && is_directory()
+                };
+                let visit = |ino| {
+                    trees.extend(owners.of(ino).map(|tree| tree.root));
+                    incomplete.extend(lacks_names(ino).then_some(ino));
+                };
                 block_in_place(|| listing::list(filesystem, root, query, count, visit))
             });
             let listed = listed.await.map_err(from_volume)?;
             if trees.is_subset(&known_trees) {
-                return Ok((listed, trees));
+                return Ok((listed, &trees | &incomplete));
             }
             for tree in trees.into_iter().filter(|tree| known_trees.insert(*tree)) {
                 self.mount

@@ -17,7 +17,7 @@ shown write-behind m1 'qsfs status'
 ip link set laptop nomaster
 expected_status=1 shown write-behind m1 'cat /mnt/team/photos/film.mkv'
 shown write-behind m1 'qsfs cache status /mnt/team'
-documented m1 'touch -a /mnt/team/photos'
+documented m1 'touch -a /mnt/team/photos/film.mkv'
 ip link set laptop master switch
 on laptop 'qsfs limit /mnt/team --upload-limit off'
 eventually m1 'qsfs status >status || true; grep DATA_STRANDED status && grep mounts/team status'

@@ -1,7 +1,7 @@
 //! Reads and changes attributes and extended attributes.
 
 use super::objects::{self, OBJECT_XATTR, SETTER_XATTR};
-use super::{CONTROL_XATTR, Caller, FileSystem, FsError, NAME_BYTES_MAX, acl};
+use super::{CONTROL_XATTR, Caller, FileSystem, FsError, NAME_BYTES_MAX, acl, incomplete};
 use crate::namespace::{Action, ActionGroup, ApplyError, Attributes, Ino, Time, XattrMode};
 use serde::{Deserialize, Serialize};
 use std::os::unix::ffi::OsStrExt;
@@ -64,10 +64,9 @@ impl FileSystem {
                     mtime: change.mtime.map(time),
                     clear_privileges: owner || (change.size.is_some() && caller.uid != 0),
                 };
-                Ok(ActionGroup::new(
-                    set,
-                    acl::follow_mode(plan, ino, change.mode)?,
-                ))
+                let mut also = acl::follow_mode(plan, ino, change.mode)?;
+                also.extend(incomplete::follow_change(plan, ino, change)?);
+                Ok(ActionGroup::new(set, also))
             });
             if matches!(changed, Err(FsError::Apply(ApplyError::NotFound)))
                 && let Some(removed) = self.removed.change(ino, &change, caller)
@@ -107,7 +106,9 @@ impl FileSystem {
         if value.len() > XATTR_VALUE_BYTES_MAX {
             return Err(FsError::Invalid("value of an extended attribute too long"));
         }
-        if ino == Ino::ROOT && name == CONTROL_XATTR {
+        if (ino == Ino::ROOT && name == CONTROL_XATTR)
+            || name == incomplete::INCOMPLETE_XATTR.as_bytes()
+        {
             return Err(FsError::NotPermitted("this attribute is read-only"));
         }
         if acl::is_acl(name) {

@@ -24,6 +24,11 @@ impl FileSystem {
                 "sharing the bytes of a file that is not stored in the volume",
             ));
         }
+        if self.check_whole(from).is_err() {
+            return Err(FsError::NotSupported(
+                "sharing the bytes of an incomplete file",
+            ));
+        }
         self.check_quota((to, to_offset), bytes, Some((from, from_offset)))?;
         let mut copied = 0;
         let shared = self.execute(caller.now, |plan| {

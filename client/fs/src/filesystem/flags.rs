@@ -142,6 +142,7 @@ fn may_open(file: &Attributes, flags: i32) -> bool {
 
 impl FileSystem {
     /// Refuses to open an immutable file for writing, and an append-only file for anything but reading and appending.
+    /// A file that write-behind has sent only partly is not opened for reading.
     pub fn check_open(&self, ino: Ino, flags: i32) -> Result<(), FsError> {
         if ino.snapshot() != 0 && flags & libc::O_ACCMODE != libc::O_RDONLY {
             return Err(ApplyError::InSnapshot.into());
@@ -152,6 +153,9 @@ impl FileSystem {
         }
         match self.namespace.attributes(ino)? {
             Some(file) if !may_open(&file, flags) => refused(),
+            Some(_) if flags & libc::O_ACCMODE != libc::O_WRONLY && flags & libc::O_TRUNC == 0 => {
+                self.check_whole(ino)
+            }
             _ => Ok(()),
         }
     }

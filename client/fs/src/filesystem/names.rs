@@ -465,6 +465,7 @@ impl FileSystem {
 
     /// Passes the entries after the cookie `offset` to `visit`, in the order of their creation, until `visit` returns
     /// `Break`. Entries created after the handle was opened or rewound are left out, so that a listing always ends.
+    /// If write-behind has not sent all names, the listing ends with [`FsError::Owned`].
     pub fn readdir(
         &self,
         ino: Ino,
@@ -514,13 +515,17 @@ impl FileSystem {
         if ino.is_snapshot_list() {
             return self.list_snapshots(ino, after, visit);
         }
+        // This is read first, because the operation that adds the last name removes the mark.
+        let whole = self.check_whole(ino);
+        let mut flow = ControlFlow::Continue(());
         self.namespace
             .entries(ino, after, with_attributes, &mut |entry, attributes| {
                 if entry.cookie > limit {
                     return ControlFlow::Break(());
                 }
-                visit(DirectoryEntry { entry, attributes })
+                flow = visit(DirectoryEntry { entry, attributes });
+                flow
             })?;
-        Ok(())
+        if flow.is_break() { Ok(()) } else { whole }
     }
 }

@@ -11,9 +11,9 @@ pub const SETTER_XATTR: &str = "trusted.qsfs.s3.set-by";
 pub const UMASK_XATTR: &str = "trusted.qsfs.s3.umask";
 
 /// Whether a mount lists this extended attribute. Programs that copy attributes would otherwise publish a bucket, or
-/// remove its settings.
+/// remove its settings. The mark of an incomplete file is not listed either.
 pub fn is_listed(name: &[u8]) -> bool {
-    !name.starts_with(b"trusted.qsfs.s3.")
+    !name.starts_with(b"trusted.qsfs.s3.") && name != super::incomplete::INCOMPLETE_XATTR.as_bytes()
 }
 
 pub(super) fn set_number(ino: Ino, name: &str, number: u32) -> Action {

@@ -1,5 +1,6 @@
 //! Grants, guards and fills the trees that shared mounts own; see [`crate::namespace::owners`].
 
+use super::incomplete::set_mark;
 use super::{FileSystem, FsError};
 use crate::namespace::owners::{OwnedTree, QUEUE_SLOT};
 use crate::namespace::{
@@ -217,6 +218,9 @@ impl FileSystem {
             mtime: None,
             clear_privileges: false,
         };
+        // The removal may be stranded, and the empty file must then not pass for the whole one.
+        let mark = (self.namespace.queue_has_marks(tree.mount)?).then(|| set_mark(ino));
+        let emptying = ActionGroup::new(emptying, Vec::from_iter(mark));
         self.namespace.execute(
             now,
             |_| match self.namespace.owners().of(ino) == Some(tree) {

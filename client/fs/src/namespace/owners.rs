@@ -16,6 +16,8 @@ use std::sync::Arc;
 pub const QUEUE_SLOT: u8 = u8::MAX;
 /// The slot in which a mount notes how long its queue was when it last sent a part of it.
 pub const QUEUE_END_SLOT: u8 = u8::MAX - 1;
+/// The result in that slot if the inodes that the rest of the queue fills are marked as incomplete. Otherwise it is 0.
+pub const QUEUE_HAS_MARKS: u64 = 1;
 /// A mount that has this many trees gets no further one.
 const MOUNT_TREES_MAX: usize = 128;
 /// No mount gets a tree while there are this many ranges of inode numbers, including those of dead mounts whose trees
@@ -138,6 +140,18 @@ impl Namespace {
             Some(end) if end > self.queue_progress(mount)? => QueueState::Unsent,
             Some(_) => QueueState::Sent,
         })
+    }
+
+    /// Whether marks tell which inodes the queue of this mount still fills. Version 0.10.0 sets none.
+    #[doc(hidden)]
+    pub fn queue_has_marks(&self, mount: MountId) -> Result<bool, NamespaceError> {
+        let call = CallId {
+            mount,
+            slot: QUEUE_END_SLOT,
+            number: 0,
+        };
+        let noted = self.last_result(call)?;
+        Ok(noted.is_some_and(|(_, result)| result == QUEUE_HAS_MARKS))
     }
 
     /// Whether a queue may still need this file without a name, because the file is in a tree whose owner has not sent

@@ -218,6 +218,19 @@ impl Namespace {
         Ok(self.table.view().get(&orphan_key(ino))?.is_some())
     }
 
+    /// Returns the inodes that have this extended attribute. It reads the attributes of all files.
+    #[doc(hidden)]
+    pub fn inodes_with_xattr(&self, name: &[u8]) -> Result<Vec<Ino>, NamespaceError> {
+        let mut found = Vec::new();
+        self.table.view().scan(b"x", b"y", &mut |key, _| {
+            if key.get(9..) == Some(name) {
+                found.push(Ino(number_in(key, 1)?));
+            }
+            Ok(ControlFlow::Continue(()))
+        })?;
+        Ok(found)
+    }
+
     /// Visits all inode numbers.
     pub fn all_inodes(&self, visit: &mut dyn FnMut(Ino)) -> Result<(), NamespaceError> {
         self.table.view().scan(b"i", b"j", &mut |key, _| {

@@ -176,7 +176,7 @@ impl TreeComparison {
     }
 
     /// Checks that the function `look` returns the same value for a path in both trees, and returns the value from the
-    /// copy. Returns `None` if the file is gone or this user may not read it.
+    /// copy. Returns `None` if the file is gone, this user may not read it, or write-behind has sent only a part of it.
     fn same<T: PartialEq>(
         &self,
         path: &Path,
@@ -187,7 +187,10 @@ impl TreeComparison {
             Err(error)
                 if matches!(
                     error.kind(),
-                    ErrorKind::NotFound | ErrorKind::NotADirectory | ErrorKind::PermissionDenied
+                    ErrorKind::NotFound
+                        | ErrorKind::NotADirectory
+                        | ErrorKind::PermissionDenied
+                        | ErrorKind::ResourceBusy
                 ) || (self.has_changed(path) && !self.is_loss(path, &error)) =>
             {
                 Ok(None)

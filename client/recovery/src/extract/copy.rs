@@ -298,8 +298,9 @@ impl Extraction<'_> {
         self.parts.sync()?;
         for (file, missing_bytes) in std::mem::take(&mut open.finished) {
             let part = self.parts.path(file.attributes.ino);
+            let is_unsent = self.volume.filesystem.is_incomplete(file.attributes.ino)?;
             match missing_bytes {
-                0 => self.name_complete(&part, &file)?,
+                0 if !is_unsent => self.name_complete(&part, &file)?,
                 _ => self.name_incomplete(&part, &file, missing_bytes)?,
             }
         }

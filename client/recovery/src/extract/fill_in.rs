@@ -74,10 +74,16 @@ impl Extraction<'_> {
         let mut counts = PlanCounts::default();
         for row in self.plan.with_prefix::<IncompleteFile>(&[INCOMPLETE]) {
             let (_, (mut file, _)) = row?;
+            if self.volume.filesystem.is_incomplete(file.attributes.ino)? {
+                continue;
+            }
             let version = earlier.version_of(&file.attributes, file.parent, file.path.path())?;
             let Some((then, change)) = version else {
                 continue;
             };
+            if self.source().0.filesystem.is_incomplete(then.ino)? {
+                continue;
+            }
             if change == ContentChange::Changed {
                 let ino = file.attributes.ino;
                 file.attributes = Attributes { ino, ..then };
@@ -128,6 +134,8 @@ impl Extraction<'_> {
                     self.reporter.report.from_complete_state += 1;
                     filled.outdated()
                 }
+                // The plan has reported what write-behind has not sent.
+                None if missing_bytes == 0 => None,
                 None => Some(FileFault::Incomplete {
                     missing_bytes,
                     bytes: file.attributes.size,

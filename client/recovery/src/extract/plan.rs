@@ -186,7 +186,11 @@ fn entries_after(
         }
     });
     filesystem.releasedir(handle);
-    listed.map(|()| page)
+    match listed {
+        // An incomplete directory gives the names that it has, and is reported when it is planned.
+        Ok(()) | Err(FsError::Owned(_)) => Ok(page),
+        Err(error) => Err(error),
+    }
 }
 
 /// Passes the name and the attributes of each entry of a directory to `visit`.
@@ -234,7 +238,8 @@ pub fn list_path(
             visit(&path.join(OsStr::from_bytes(name)), &attributes);
         }
         Ok(())
-    })
+    })?;
+    Ok(filesystem.check_whole(found.ino)?)
 }
 
 pub(super) fn numbered(table: u8, number: u64) -> Vec<u8> {
@@ -354,6 +359,9 @@ impl Extraction<'_> {
         };
         let path = self.choose_path(dir, name, &attributes)?;
         let is_closed = dir.origin.exposes();
+        if is_wanted && self.volume.filesystem.is_incomplete(attributes.ino)? {
+            self.reporter.problem(&path, FileFault::Unsent)?;
+        }
         if attributes.kind() != libc::S_IFDIR {
             if let Some(fault) = self.why_unsupported(&attributes)? {
                 return self.reporter.problem(&path, fault).map(|()| None);

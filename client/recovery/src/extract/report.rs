@@ -50,6 +50,9 @@ pub enum FileFault {
     /// The file is such a copy.
     #[error("incomplete: it has zeros or older bytes wherever a lost journal has written")]
     Patched,
+    /// The volume itself has only a part of the file, or only some names of the directory.
+    #[error("incomplete: a mount with --write-behind had sent only a part of it")]
+    Unsent,
     /// It is a further name of a file that was not written.
     #[error("not written: it is a hard link to {}, which is not complete", escaped(.0))]
     LinkToIncomplete(PathBuf),

@@ -76,6 +76,14 @@ impl Unpushed {
         for changed in &self.changed {
             if let Err(error) = export.put(changed) {
                 export.problem(&changed.path, error.to_string());
+            } else if self
+                .filesystem
+                .is_incomplete(changed.attributes.ino)
+                .unwrap_or(true)
+            {
+                let what =
+                    "a mount with --write-behind had sent only a part of it, which was exported";
+                export.problem(&changed.path, what.to_owned());
             }
         }
         export.finish()

@@ -76,8 +76,12 @@ impl Leader {
             if let Some(order) = order {
                 self.release_trees(link.mount, &order.released)?;
             }
-            if let Call::Queued(queued) = call {
-                return self.run_queued(link, queued);
+            match call {
+                Call::Queued(queued) => return self.run_queued(link, queued, None),
+                Call::QueuedWithMarks(queued, unsent) => {
+                    return self.run_queued(link, queued, Some(unsent));
+                }
+                _ => {}
             }
             let namespace = self.filesystem.namespace();
             let is_new = namespace
@@ -126,7 +130,7 @@ impl Leader {
                 filesystem.reserve_inodes(OwnedTree { root, mount }, inodes, now)
             }
             Call::Free { root, ino } => filesystem.free_queued(OwnedTree { root, mount }, ino, now),
-            Call::Queued(_) | Call::Nothing => Ok(()),
+            Call::Queued(_) | Call::QueuedWithMarks(..) | Call::Nothing => Ok(()),
         }
     }
 

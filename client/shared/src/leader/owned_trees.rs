@@ -5,7 +5,7 @@ use super::{Leader, MemberLink};
 use crate::blocking;
 use crate::change::{Change, NewFile};
 use crate::late_work::date_of;
-use crate::protocol::{Answer, ExpiredOwner, QueuedOperations, ToMount, WriteData};
+use crate::protocol::{Answer, ExpiredOwner, QueuedOperations, ToMount, Unsent, WriteData};
 use crate::seeded_bugs::SeededBug;
 use qsfs_fs::filesystem::FsError;
 use qsfs_fs::internal::OwnedTree;
@@ -88,6 +88,7 @@ impl Leader {
         &self,
         link: &MemberLink,
         queued: &QueuedOperations,
+        unsent: Option<&Unsent>,
     ) -> Result<Answer, FsError> {
         let (filesystem, mount) = (&self.filesystem, link.mount);
         let progress = filesystem.namespace().queue_progress(mount)?;
@@ -115,6 +116,8 @@ impl Leader {
                 .ok_or(FsError::Invalid("the data is not staged")),
         };
         let now = Time::for_files(filesystem.store().clock());
+        let marks = unsent.map(|unsent| self.begin_marks((mount, progress), (queued, unsent), now));
+        let mut marks = marks.transpose()?.unwrap_or_default();
         let mut parts = 0;
         for operation in &queued.operations {
             let (root, part) = (operation.root, parts);
@@ -142,6 +145,7 @@ impl Leader {
                     {
                         *extents = extents_of(part)?;
                     }
+                    marks.add_to(&mut actions, operation.position);
                     Ok(actions)
                 },
             );

@@ -4,8 +4,7 @@ use super::lock_queue::{LockQueue, LockRequest};
 use super::{Leader, MemberLink};
 use crate::connection::{self, Connection, ConnectionError, Receiver, Sender, Side};
 use crate::protocol::{
-    Answer, BULK_KEEPALIVE, Hello, KNOWS_DELEGATIONS, Reply, Request, ToLeader, ToMount,
-    UPLOAD_BYTES_MAX,
+    Answer, BULK_KEEPALIVE, Hello, KNOWS_MARKS, Reply, Request, ToLeader, ToMount, UPLOAD_BYTES_MAX,
 };
 use futures::StreamExt;
 use qsfs_fs::namespace::MountId;
@@ -262,7 +261,7 @@ impl Leader {
             }
             Request::Settle => {
                 self.settle_now();
-                Answer::Done(KNOWS_DELEGATIONS)
+                Answer::Done(KNOWS_MARKS)
             }
             Request::Command(command) => {
                 return self.answer_later(link, number, async move |leader, _| {

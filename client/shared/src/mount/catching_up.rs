@@ -84,36 +84,58 @@ fn queue_of_gone_owner(namespace: &Namespace, tree: OwnedTree) -> Result<Option<
     ))
 }
 
+/// Whether marks tell which inodes of a tree are incomplete. Otherwise any of them may be.
+fn has_marks(namespace: &Namespace, tree: OwnedTree) -> Result<bool> {
+    Ok(namespace
+        .queue_has_marks(tree.mount)
+        .map_err(FsError::from)?)
+}
+
 impl SharedMount {
-    /// Fails if the inode is in a tree whose owner is gone and had more, so that a listing may lack entries. A blocked
-    /// queue does not count, because `rm -r` must work on a full volume.
+    /// Fails if a listing of this directory may lack entries, because the owner of its tree is gone or blocked.
     #[doc(hidden)]
     pub fn check_listing_whole(&self, ino: Ino) -> Result<()> {
-        let Some(replica) = self.filesystem() else {
+        let (Some(replica), Some(newest)) = (self.filesystem(), self.filesystem_of(ino)) else {
             return Ok(());
         };
         let namespace = replica.namespace();
-        match namespace.owners().of(ino) {
-            Some(tree) if queue_of_gone_owner(namespace, tree)? == Some(QueueState::Unsent) => {
-                Err(FsError::Owned(tree.root).into())
+        if let Some(tree) = namespace.owners().of(ino) {
+            let is_blocked = self.blocked_trees.lock().contains(&tree.root);
+            let is_cut_short = match queue_of_gone_owner(namespace, tree)? {
+                Some(state) => state == QueueState::Unsent && !has_marks(namespace, tree)?,
+                None => is_blocked && newest.is_incomplete(ino).map_err(FsError::from)?,
+            };
+            if is_cut_short {
+                return Err(FsError::Owned(tree.root).into());
             }
-            _ => Ok(()),
         }
+        Ok(newest.check_whole(ino)?)
     }
 
-    /// Describes the trees whose files cannot be read, because their owner is gone and had more.
+    /// Describes the trees in which some files cannot be read, because their owner is gone and had more.
     pub(super) fn gone_owner_problem(&self) -> Option<String> {
-        let owners = self.filesystem()?.namespace().owners();
-        let mut incomplete = owners
-            .trees()
-            .filter(|tree| self.check_listing_whole(tree.root).is_err());
+        let replica = self.filesystem()?;
+        let owners = replica.namespace().owners();
+        let mut incomplete = owners.trees().filter(|tree| {
+            let state = queue_of_gone_owner(replica.namespace(), *tree);
+            matches!(state, Ok(Some(QueueState::Unsent)))
+        });
         let root = incomplete.next()?.root.0;
         Some(format!(
-            "a mount with --write-behind is gone before it has sent all its changes, so files cannot be read in {} \
-             places, such as inode {root}; start that mount again, or accept what has arrived with `find MOUNTPOINT \
-             -inum {root} -exec touch -a {{}} +`",
+            "a mount with --write-behind is gone before it has sent all its changes, so files may be incomplete in {} \
+             places, such as inode {root}; start that mount again, or list them with `qsfs fsck`, and accept what has \
+             arrived with `touch -a`",
             1 + incomplete.count()
         ))
+    }
+
+    /// Keeps what the owner of a tree has just said about its queue.
+    fn note_owner_blocked(&self, root: Ino, is_blocked: bool) {
+        let owners = (self.filesystem()).map(|replica| replica.namespace().owners());
+        let owners = owners.unwrap_or_default();
+        let mut blocked = self.blocked_trees.lock();
+        blocked.retain(|other| *other != root && owners.of(*other).is_some());
+        blocked.extend(is_blocked.then_some(root));
     }
 
     /// Waits until the replica has what a call needs of all that was queued before, if the inode is in a tree.
@@ -138,8 +160,13 @@ impl SharedMount {
                 return Ok(NOTHING_QUEUED);
             };
             match queue_of_gone_owner(namespace, tree)? {
-                Some(QueueState::Unsent) => return Ok(CaughtUp::Partly(tree.root)),
-                Some(QueueState::Sent | QueueState::Unknown) => return Ok(NOTHING_QUEUED),
+                Some(QueueState::Unsent)
+                    if matches!(need, Need::Tree) || !has_marks(namespace, tree)? =>
+                {
+                    return Ok(CaughtUp::Partly(tree.root));
+                }
+                // The replica refuses what is marked.
+                Some(_) => return Ok(NOTHING_QUEUED),
                 None => {}
             }
             let progress = namespace
@@ -156,6 +183,7 @@ impl SharedMount {
             let Some((answer, host_name)) = self.ask_owner(tree, &question).await? else {
                 continue;
             };
+            self.note_owner_blocked(tree.root, answer.is_blocked);
             // What the owner queues during the wait does not matter.
             position = position.min(need.position(&answer));
             let patience = if answer.is_blocked {

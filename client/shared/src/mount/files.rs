@@ -221,7 +221,7 @@ impl SharedMount {
                     tracing::warn!(
                         ino = ino.0,
                         "a file is not opened, because a mount with --write-behind is gone or blocked and may have \
-                         more of it; any change of the file, such as `touch -a`, accepts what has arrived"
+                         more of it; `touch -a` accepts what has arrived"
                     );
                 })?;
             }

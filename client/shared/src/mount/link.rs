@@ -8,8 +8,8 @@ use crate::connection::{self, Connection, ConnectionError, Receiver, Sender, Sid
 use crate::host::Lane;
 use crate::leader::Leader;
 use crate::protocol::{
-    Answer, BULK_KEEPALIVE, Call, Hello, KNOWS_DELEGATIONS, KNOWS_QUESTIONS, LeadOffer,
-    OpenOrphans, QueueOrder, Refusal, Reply, Request, ToLeader, ToMount, Welcome,
+    Answer, BULK_KEEPALIVE, Call, Hello, KNOWS_DELEGATIONS, KNOWS_MARKS, KNOWS_QUESTIONS,
+    LeadOffer, OpenOrphans, QueueOrder, Refusal, Reply, Request, ToLeader, ToMount, Welcome,
 };
 use parking_lot::Mutex;
 use qsfs_fs::filesystem::FileSystem;
@@ -77,6 +77,8 @@ pub(super) struct Link {
     pub(super) knows_questions: OnceLock<bool>,
     /// Whether the leader knows [`Request::Delegation`].
     pub(super) knows_delegations: AtomicBool,
+    /// Whether the leader knows [`Call::QueuedWithMarks`]. It is set before `knows_questions`.
+    pub(super) knows_marks: AtomicBool,
     pub(super) closed: CancellationToken,
 }
 
@@ -269,6 +271,7 @@ impl SharedMount {
             is_recent: filesystem.namespace().has_format_of_owners().into(),
             knows_questions: OnceLock::new(),
             knows_delegations: AtomicBool::new(false),
+            knows_marks: AtomicBool::new(false),
             closed: CancellationToken::new(),
         });
         let _close = link.closed.drop_guard_ref();
@@ -448,6 +451,8 @@ impl SharedMount {
             link.send(ToLeader::KnowsDelegations);
             link.knows_delegations.store(true, Ordering::Relaxed);
         }
+        let knows_marks = matches!(reply.answer, Answer::Done(KNOWS_MARKS..));
+        link.knows_marks.store(knows_marks, Ordering::Relaxed);
         self.update(|_| link.knows_questions.get_or_init(|| knows_questions));
         let mut backoff = VERSIONS_BACKOFF;
         while !link.is_recent.load(Ordering::Relaxed) && !self.host.are_all_mounts_recent().await {

@@ -168,6 +168,7 @@ impl SharedMount {
             Change::Fallocate { ino, mode, .. } if mode & !libc::FALLOC_FL_KEEP_SIZE != 0 => {
                 Some(*ino)
             }
+            Change::Copy { to, .. } if self.overwrites_source(to.0, Some(to.1)) => Some(to.0),
             _ => removed.map(|file| file.ino),
         };
         if let (Change::Rmdir { .. }, Some(directory)) = (&change, destroys) {

@@ -16,6 +16,7 @@ mod calls;
 mod delegating;
 mod export;
 mod frames;
+mod marking;
 mod ownership;
 mod parcel;
 mod queue;
@@ -60,6 +61,8 @@ pub(super) struct WriteBehind {
     sources: Mutex<Sources>,
     /// Wakes the task that sends the queue.
     sendable: Notify,
+    /// Wakes the task that has incomplete files marked.
+    markable: Notify,
     /// Wakes the task that gives trees up.
     endable: Notify,
 }
@@ -91,6 +94,8 @@ struct WriteBehindState {
     waits: Vec<Weak<QueueWait>>,
     /// The end of the queue as the volume knows it.
     announced: u64,
+    /// What the operations up to this position fill is marked as incomplete, or needs no mark any more.
+    marked: u64,
     /// The bytes that may be queued before the limits are looked at again.
     allowance: u64,
     /// How fast the queue has been sent lately, in bytes per second.
@@ -230,6 +235,11 @@ impl SharedMount {
         };
         identity.mount = writer.mount;
         let mount = new(identity);
+        let behind = &mount.write_behind;
+        if let Err(error) = behind.sources.lock().load(&place.queue, mount.host.now()) {
+            tracing::warn!(%error, "the originals of the queued work are not protected from removal");
+        }
+        behind.markable.notify_one();
         mount
             .slots
             .last_number

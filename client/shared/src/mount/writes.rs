@@ -64,6 +64,14 @@ struct BatchCall<'a> {
 
 impl PreparedCall for BatchCall<'_> {
     async fn on(&mut self, link: &Arc<Link>) -> Result<Option<Call>> {
+        // Work may have failed while the batch was collected.
+        let lowest = self
+            .batch
+            .ranges
+            .iter()
+            .filter_map(|range| range.offset)
+            .min();
+        self.mount.check_write(self.ino, lowest)?;
         let waiter = self.waiter();
         let data = self.payload.on(self.mount, link, waiter).await?;
         if let Some(WriteData::Inline(data)) = &data {
@@ -160,6 +168,7 @@ impl SharedMount {
         if self.write_in_tree(handle, mode, data, thread).await? {
             return Ok(false);
         }
+        self.check_write(file.ino, mode.offset)?;
         let turn = self.wait_for_turn(file).await?;
         self.leave_room_for_small_writes(file).await;
         let room = Arc::clone(&self.buffer_room)

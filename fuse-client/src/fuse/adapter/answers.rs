@@ -3,6 +3,7 @@
 use super::kind::Listing;
 use crate::fuse::convert::{answer, file_type};
 use fuser::{Errno, INodeNo, ReplyDirectory, ReplyStatfs, ReplyXattr};
+use qsfs_fs::filesystem::FsError;
 use qsfs_fs::namespace::Ino;
 use qsfs_fs::store_api::Capacity;
 use std::ffi::OsStr;
@@ -12,6 +13,17 @@ use std::os::unix::ffi::OsStrExt;
 /// Block size that `statfs` reports.
 const STATFS_BLOCK_BYTES: u32 = 4096;
 
+/// Lets the entries of an incomplete directory reach the program. The error comes with the next request, which has none.
+pub(super) fn defer_incomplete(
+    listed: Result<(), FsError>,
+    has_entries: bool,
+) -> Result<(), FsError> {
+    match listed {
+        Err(FsError::Owned(_)) if has_entries => Ok(()),
+        listed => listed,
+    }
+}
+
 /// Answers `readdir` with as many entries after this position as fit.
 pub(super) fn reply_listing(
     (filesystem, handle): &Listing,
@@ -19,7 +31,9 @@ pub(super) fn reply_listing(
     offset: u64,
     mut reply: ReplyDirectory,
 ) {
+    let mut has_entries = false;
     let listed = filesystem.readdir(directory, *handle, offset, false, &mut |line| {
+        has_entries = true;
         let entry = line.entry;
         let name = OsStr::from_bytes(&entry.name);
         match reply.add(
@@ -32,7 +46,7 @@ pub(super) fn reply_listing(
             false => ControlFlow::Continue(()),
         }
     });
-    match listed {
+    match defer_incomplete(listed, has_entries) {
         Ok(()) => reply.ok(),
         Err(error) => reply.error(answer("readdir", &error)),
     }

@@ -296,7 +296,13 @@ impl MountKind for Unshared {
             if buffer.len() < size {
                 buffer.resize(size, 0);
             }
-            let outcome = self.filesystem.read(ino(file), offset, &mut buffer[..size]);
+            // Without `noopen`, opening has checked that.
+            let whole = match self.more_flags.noopen {
+                true => self.filesystem.check_whole(ino(file)),
+                false => Ok(()),
+            };
+            let outcome =
+                whole.and_then(|()| self.filesystem.read(ino(file), offset, &mut buffer[..size]));
             if let Ok(read) = &outcome {
                 qsfs_metrics::cache_read(read.missing.is_empty());
                 qsfs_metrics::transferred("fuse", "read", read.bytes);
@@ -499,6 +505,7 @@ impl MountKind for Unshared {
                 })
         });
         let count = |(file, kind)| self.count_lookup(file, kind);
+        let outcome = super::answers::defer_incomplete(outcome, !listed.is_empty());
         match outcome.and_then(|()| listed.into_iter().try_for_each(count)) {
             Ok(()) => reply.ok(),
             Err(error) => reply.error(answer("readdirplus", &error)),

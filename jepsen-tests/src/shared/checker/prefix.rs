@@ -34,6 +34,8 @@ pub(in crate::shared) struct Job {
     pub(in crate::shared) was_killed: bool,
     /// The rounds whose files are stranded data, or `None` if nothing of the job is.
     pub(in crate::shared) stranded: Option<BTreeSet<u64>>,
+    /// The names of the files that could not be read in the end, until they were accepted.
+    pub(in crate::shared) refused: BTreeSet<String>,
 }
 
 /// When a look was taken.
@@ -66,6 +68,8 @@ fn check_job(job: &Job) -> Result<(), &'static str> {
         Err("no fault of its machine explains the failure of this job")
     } else if job.stranded.is_some() && !(job.had_fault && (job.is_touched || job.removes)) {
         Err("work is stranded, although its machine had no fault or nobody has touched its tree")
+    } else if !job.refused.is_empty() && !job.was_killed && job.stranded.is_none() {
+        Err("a file counts as incomplete, although all of it was sent")
     } else {
         Ok(())
     }
@@ -76,6 +80,11 @@ fn check_stranded(look: &Look, job: &Job, stranded: &BTreeSet<u64>) -> Result<()
     let is_kept = |round| look.files.contains(&round) || stranded.contains(&round);
     if !job.was_killed && !(1..=job.returned).all(is_kept) {
         Err("a file is neither in the volume nor stranded data")
+    } else if !job.was_killed
+        && (look.names.difference(&look.files))
+            .any(|round| *round <= job.returned && !job.refused.contains(&round.to_string()))
+    {
+        Err("the part of a stranded file is read as the whole")
     } else if look.has_marker && job.is_marked_before_fault && !is_logged(job.marked) {
         Err("a change has taken effect although the work before it is stranded")
     } else if job.has_removed_source && !(1..=job.returned).all(|round| look.files.contains(&round))
@@ -150,7 +159,12 @@ mod tests {
 
     #[test]
     fn each_kind_of_loss_is_noticed() {
-        let damages: [fn(&mut Job, &mut Look); 13] = [
+        let damages: [fn(&mut Job, &mut Look); 15] = [
+            |job, _| job.refused = ["1".to_owned()].into(),
+            |job, look| {
+                strand_last_round(job, look);
+                look.names.insert(3);
+            },
             |job, look| {
                 (job.had_fault, job.has_failed) = (false, true);
                 look.before.returned = 2;

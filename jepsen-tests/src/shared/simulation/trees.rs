@@ -4,7 +4,7 @@
 use super::cluster::MountWorld;
 use super::program::SimulatedKernel;
 use crate::shared::checker::prefix::{Job, Look, Occasion};
-use qsfs_fs::filesystem::{AttributeChange, Caller};
+use qsfs_fs::filesystem::{AttributeChange, Caller, TimeChange};
 use qsfs_fs::namespace::Ino;
 use qsfs_shared::{Change, NewFile, SharedError};
 use rand::RngExt;
@@ -248,11 +248,8 @@ impl TreeProgram {
         let count = self.world.trees.lock().jobs.len();
         for number in 0..count {
             match self.look(number, Occasion::AtTheEnd).await {
-                // A change accepts what a killed owner has sent.
-                Err(error)
-                    if error.errno() == libc::EBUSY && self.job(number, |job| job.was_killed) =>
-                {
-                    self.change_all_files(number).await?;
+                Err(error) if error.errno() == libc::EBUSY => {
+                    self.accept_parts(number).await?;
                     self.look(number, Occasion::AtTheEnd).await?;
                 }
                 looked => looked?,
@@ -261,18 +258,22 @@ impl TreeProgram {
         Ok(())
     }
 
-    /// After a recall of the directory of a job, each new file in it is a tree of its own.
-    async fn change_all_files(&self, number: usize) -> Result<()> {
+    /// Runs `touch -a` on the files of a job that cannot be read, and notes them.
+    async fn accept_parts(&self, number: usize) -> Result<()> {
         let directory = self.find(Some(Ino::ROOT), &directory_name(number)).await?;
         let change = AttributeChange {
-            mode: Some(0o600),
+            atime: Some(TimeChange::Now),
             ..AttributeChange::default()
         };
         for name in (1..=ROUNDS_MAX)
             .map(|round| round.to_string())
             .chain(["log".to_owned()])
         {
-            if let Some(file) = self.find(directory, &name).await? {
+            let read = self.read(directory, &name).await;
+            if read.is_err_and(|error| error.errno() == libc::EBUSY)
+                && let Some(file) = self.find(directory, &name).await?
+            {
+                self.job(number, |job| job.refused.insert(name));
                 let mount = &self.kernel.mount;
                 mount
                     .setattr((file, change), Caller::current(), None)

@@ -3,7 +3,7 @@
 use super::{BEHIND, limit_upload};
 use crate::harness::patient_cluster;
 use crate::shared_mounts::{errno, report, start};
-use crate::shared_stranded::wait_stranded;
+use crate::shared_stranded::{kill, wait_stranded};
 use qsfs_jepsen_tests::dev_cluster::shell;
 use qsfs_jepsen_tests::failover::ClientMachine;
 use qsfs_jepsen_tests::wait::holds;
@@ -45,6 +45,8 @@ fn a_blocked_queue_keeps_nobody_from_removing_files_and_snapshots() {
         errno(File::open(desk.dir.join("own/large"))),
         Some(libc::EBUSY)
     );
+    let listed = Vec::from_iter(fs::read_dir(desk.dir.join("other")).unwrap().map(errno));
+    assert_eq!(listed.last(), Some(&Some(libc::EBUSY)));
     assert_eq!(
         errno(fs::remove_file(laptop.dir.join("source"))),
         Some(libc::ENOSPC)
@@ -76,9 +78,12 @@ fn a_blocked_queue_keeps_nobody_from_removing_files_and_snapshots() {
         serde_json::json!([])
     );
     wait_blocked();
-    // Files may still arrive after the listing.
+    // The first listing ends with an error, and files may still arrive after it.
     wait_for("the desk to remove the directory", || {
-        fs::remove_dir_all(desk.dir.join("other"))
+        holds(
+            shell(&desk.dir, "rm -r other || echo stays").is_empty(),
+            "it stays",
+        )
     });
     wait_stranded(&cluster);
     shell(&desk.dir, "rm filler-*");
@@ -136,4 +141,38 @@ fn copies_count_towards_the_quota_and_removed_directories_stay_usable() {
         .parse()
         .unwrap();
     assert!(used <= 21, "{used} MiB");
+}
+
+/// A new process did not know which files the blocked work had copied, and removed them.
+#[test]
+fn the_originals_of_blocked_work_stay_after_a_restart() {
+    let options = "--locations 3 --backends 1 --policy 2+1 --datafile-size 4MiB --capacity 16MiB";
+    let Some(cluster) = patient_cluster(options) else {
+        return;
+    };
+    cluster.run("umount ~/mnt").ok();
+    let desk = ClientMachine::mount(&cluster, 1, &["--shared"]);
+    let options = [&["--shared"], BEHIND].concat();
+    let mut laptop = ClientMachine::mount(&cluster, 2, &options);
+    shell(
+        &desk.dir,
+        "head -c 9M /dev/urandom > source; echo other > other",
+    );
+    limit_upload(&cluster, &laptop, "20KB");
+    shell(&laptop.dir, "mkdir new; cat source | cat > new/copy");
+    kill(&cluster, &mut laptop, 2);
+    let filling =
+        "n=0; while dd if=/dev/urandom of=filler-$((n += 1)) bs=1M count=2 conv=fsync; do :; done";
+    shell(&desk.dir, filling);
+    let laptop = ClientMachine::mount(&cluster, 2, &options);
+    limit_upload(&cluster, &laptop, "off");
+    wait_for("the queue to be blocked", || {
+        let problem = report(&cluster, &laptop)?.problem;
+        holds(problem.contains("No space"), problem)
+    });
+    assert_eq!(
+        errno(fs::remove_file(laptop.dir.join("source"))),
+        Some(libc::ENOSPC)
+    );
+    fs::remove_file(laptop.dir.join("other")).unwrap();
 }

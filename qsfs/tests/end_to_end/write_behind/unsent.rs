@@ -11,11 +11,22 @@ use qsfs_jepsen_tests::wait::holds;
 use qsfs_jepsen_tests::{DevCluster, wait_for};
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt as _;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 fn stranded_trees(cluster: &DevCluster, mount: &ClientMachine) -> Vec<PathBuf> {
     serde_json::from_value(mount.status(cluster)["stranded_trees"].take()).unwrap()
+}
+
+/// Waits until the volume has learned that the queue has more of these paths.
+fn wait_marked(mount: &ClientMachine, paths: &[&str]) {
+    for path in paths {
+        wait_for("the mark of an incomplete file", || {
+            // The name is looked up, and so waits until it has arrived.
+            let (path, name) = (mount.dir.join(path), "trusted.qsfs.incomplete");
+            rustix::fs::lgetxattr(path, name, &mut [0_u8; 0][..])
+        });
+    }
 }
 
 /// `cp -r old new && rm -r old` left the volume with neither, and every command confirmed that.
@@ -53,10 +64,9 @@ fn nothing_behind_stranded_work_takes_effect_or_is_confirmed() {
     let saves = "echo one > thesis/text; echo two > thesis/new; mv thesis/new thesis/text";
     shell(&laptop.dir, saves);
     let mut removal = waiting("rm -r old");
-    // With the first change, the volume learns that more follows.
-    assert!(desk.dir.join("new/old").exists());
+    wait_marked(&desk, &["new", "new/long"]);
     laptop.signal(Signal::SIGSTOP);
-    // The desk has only a part, and does not take it for the whole until somebody changes the directory.
+    // The desk has only a part, and does not take it for the whole.
     assert_eq!(
         errno(File::open(desk.dir.join("new/long"))),
         Some(libc::EBUSY)
@@ -95,6 +105,12 @@ fn nothing_behind_stranded_work_takes_effect_or_is_confirmed() {
             "diff -r new/old {}/old; tail -c 4 new/long | grep -qx end",
             desk.dir.display()
         ),
+    );
+
+    let original = File::options().write(true).open(laptop.dir.join("old/1"));
+    assert_eq!(
+        errno(original.unwrap().write_all_at(b"x", 0)),
+        Some(libc::EIO)
     );
 
     // The next process knows all that too.
@@ -179,6 +195,11 @@ fn the_queue_of_a_dead_mount_is_reported_and_exported_and_its_damage_loses_one_f
         shell(&kept, names),
         "tree/below/queued\ntree/large.qsfs-incomplete\nqueued\n"
     );
+    assert_eq!(
+        errno(File::open(desk.dir.join("tree/large"))),
+        Some(libc::EBUSY)
+    );
+    shell(&desk.dir, "touch -a tree/large");
     let arrived = fs::read(desk.dir.join("tree/large")).unwrap();
     assert!(arrived.len() > 4 << 20 && large.starts_with(&arrived));
     assert_has(
@@ -223,4 +244,81 @@ fn a_lost_owner_blocks_nothing_and_keeps_no_space() {
     cluster.run("umount ~/client-2").ok();
     let shared = ClientMachine::mount(&cluster, 3, &["--shared"]);
     assert_eq!(shell(&shared.dir, "cat notes/letter"), "two\n");
+}
+
+/// Followers, snapshots, extractions, and every mount after the stranding read the part without an error.
+#[test]
+fn nobody_reads_a_part_as_the_whole_and_complete_files_stay_readable() {
+    let Some((cluster, [desk, laptop])) = start([&[], BEHIND]) else {
+        return;
+    };
+    let follower = ClientMachine::mount(&cluster, 3, &["-o", "ro,noopen"]);
+    shell(
+        &laptop.dir,
+        "mkdir -p tree/done; echo done > tree/done/file; echo start > tree/large; sync tree",
+    );
+    fill_queue(&cluster, &laptop, "tree");
+    wait_for("the follower to refuse the part", || {
+        let errors = ["tree/large", "tree/below"].map(|path| read_whole(&follower.dir.join(path)));
+        holds(errors == [Some(libc::EBUSY); 2], format!("{errors:?}"))
+    });
+    laptop.signal(Signal::SIGSTOP);
+    cluster.run("snapshot create ~/client-1 away").ok();
+    let assert_parts_refused = |root: &Path| {
+        assert_eq!(shell(root, "cat tree/sent tree/done/*"), "sent\ndone\n");
+        for path in ["tree", "tree/below", "tree/large"] {
+            assert_eq!(read_whole(&root.join(path)), Some(libc::EBUSY), "{path}");
+        }
+        shell(
+            root,
+            "[ $(ls tree | wc -l) = 4 ]; if cp tree/large /dev/null; then false; fi",
+        );
+    };
+    for root in [&desk.dir, &desk.dir.join(".snapshots/away"), &follower.dir] {
+        assert_parts_refused(root);
+    }
+
+    // Neither the stranding nor a change that is made in ignorance accepts a part.
+    shell(
+        &desk.dir,
+        "chmod -R g+w tree || true; touch tree/large; mv tree/large tree/moved; mv tree/moved tree/large",
+    );
+    laptop.signal(Signal::SIGCONT);
+    wait_stranded(&cluster);
+    assert_parts_refused(&desk.dir);
+    cluster.run("sync ~/client-1").ok();
+    let checked = cluster.run("fsck dev --kit ~/dev/volume.kit").code_is(14);
+    assert_has(
+        &checked.stdout,
+        &["/tree/large: a mount with --write-behind", "/tree/below: "],
+    );
+    let extracted = cluster
+        .run("extract --kit ~/dev/volume.kit --from ~/dev --to ~/extracted")
+        .code_is(14);
+    assert_has(
+        &(extracted.stdout + &extracted.stderr),
+        &["tree/large: incomplete", "tree/below: incomplete"],
+    );
+    assert_eq!(
+        shell(cluster.base(), "cd extracted; find tree -type f | sort"),
+        "tree/done/file\ntree/large.qsfs-incomplete\ntree/sent\n"
+    );
+
+    shell(
+        &desk.dir,
+        "echo whole > tree/large; touch -a tree/below; ls tree/below",
+    );
+    assert_eq!(shell(&desk.dir, "cat tree/large"), "whole\n");
+    shell(&desk.dir, "if rm -r tree; then false; fi; rm -r tree");
+    assert_parts_refused(&desk.dir.join(".snapshots/away"));
+}
+
+/// Reads a file or lists a directory, and returns the first error.
+fn read_whole(path: &Path) -> Option<i32> {
+    match path.is_dir() {
+        true => errno(
+            fs::read_dir(path).and_then(|mut names| names.try_for_each(|name| name.map(drop))),
+        ),
+        false => errno(fs::read(path)),
+    }
 }

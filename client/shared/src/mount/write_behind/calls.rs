@@ -311,6 +311,7 @@ impl SharedMount {
                 .find(|range| range.end > next_ino);
             namespace.set_next_ino(Ino(range.ok_or(Hindrance::NoInodes)?.start.max(next_ino)));
         }
+        (behind.sources.lock().save(queue.dir())).map_err(|_| Hindrance::TreeEnds)?;
         let before = queue.end();
         queue.enter(own.root);
         // The volume takes the queue for sent. An operation without data can tell it sooner that more follows.
@@ -318,7 +319,7 @@ impl SharedMount {
             let first = Operation::new(
                 0,
                 Time::for_files(self.cluster_clock()),
-                announcement(self.identity.mount, 0),
+                announcement(self.identity.mount, (0, false)),
             );
             queue
                 .append_journal(&first.encode())
@@ -340,6 +341,7 @@ impl SharedMount {
             if state.done >= before {
                 behind.sendable.notify_one();
             }
+            behind.markable.notify_one();
         }
         Ok(outcome)
     }
@@ -471,6 +473,11 @@ impl SharedMount {
             let offset = mode
                 .offset
                 .map_or_else(|| filesystem.getattr(ino).map(|file| file.size), Ok)?;
+            if self.overwrites_source(ino, mode.offset) {
+                self.check_not_source(ino, true)?;
+                self.root_of(ino)
+                    .inspect(|root| self.note_destroyed(*root, ino));
+            }
             let caller = Caller {
                 uid: 0,
                 gid: 0,

@@ -156,6 +156,7 @@ impl SharedMount {
         )?);
         filesystem.set_shared();
         filesystem.resume_writing();
+        self.write_behind.sources.lock().forget_file();
         let state = &mut *self.write_behind.state.lock();
         (state.queue, state.filesystem) = (Some(queue), Some(Arc::clone(&filesystem)));
         (state.done, state.sent, state.announced) = (done, done, done);

@@ -3,7 +3,7 @@
 use super::queue::{Entry, Queue};
 use crate::mount::uploads::Payload;
 use crate::protocol::{QueuedOperation, QueuedOperations, WriteData};
-use qsfs_fs::internal::QUEUE_END_SLOT;
+use qsfs_fs::internal::{QUEUE_END_SLOT, QUEUE_HAS_MARKS};
 use qsfs_fs::namespace::{Action, CallId, MountId, Operation, Time};
 
 /// Writes are joined up to this length, which an operation can describe with few extents.
@@ -20,14 +20,16 @@ pub(super) struct Parcel {
     sent: usize,
 }
 
-/// Returns the action that tells the volume up to which position the queue of a mount has operations.
-pub(super) const fn announcement(mount: MountId, end: u64) -> Action {
+/// Returns the action that tells the volume up to which position the queue of a mount has operations, and whether
+/// the inodes that they fill are marked.
+pub(super) const fn announcement(mount: MountId, (end, has_marks): (u64, bool)) -> Action {
     let call = CallId {
         mount,
         slot: QUEUE_END_SLOT,
         number: end,
     };
-    Action::NoteResult { call, result: 0 }
+    let result = if has_marks { QUEUE_HAS_MARKS } else { 0 };
+    Action::NoteResult { call, result }
 }
 
 fn is_announcement(operation: &QueuedOperation) -> bool {
@@ -35,7 +37,7 @@ fn is_announcement(operation: &QueuedOperation) -> bool {
 }
 
 /// Makes the operations of a call tell the volume that the queue of this mount now ends at this position.
-pub(super) fn announce(operations: &mut [QueuedOperation], mount: MountId, end: u64) {
+pub(super) fn announce(operations: &mut [QueuedOperation], mount: MountId, end: (u64, bool)) {
     // A cancelled operation must stay empty, because its tree may belong to nobody.
     let real = operations
         .iter_mut()

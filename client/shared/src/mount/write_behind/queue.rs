@@ -12,7 +12,8 @@ use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
-use qsfs_fs::namespace::{Action, Ino, Operation};
+use qsfs_fs::internal::filled_by;
+use qsfs_fs::namespace::{Action, Ino, Operation, Time};
 use qsfs_fs::store_api::{Capacity, DataExtent, Store, StoreError};
 use qsfs_zstor::id::DatafileId;
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
@@ -80,6 +81,8 @@ struct Contents {
     subjects: HashMap<u64, u64>,
     /// The same for each inode that an operation names.
     inodes: BTreeMap<Ino, u64>,
+    /// The same for each file whose bytes an operation changes, and for each directory to which it adds a name.
+    fillings: HashMap<Ino, u64>,
     /// The position of the last operation that changes an inode without naming it, as a removal or a rename does.
     last_indirect: u64,
     /// When data was settled lately, and how much.
@@ -105,6 +108,7 @@ impl Contents {
             (self.subjects).extend(subjects.map(|subject| (subject.hashed(), position)));
             let named = Subject::changed_by(action).filter_map(Subject::ino);
             self.inodes.extend(named.map(|ino| (ino, position)));
+            (self.fillings).extend(filled_by(action).map(|ino| (ino, position)));
             match action {
                 Action::Create { ino, .. } => drop(self.inodes.insert(*ino, position)),
                 Action::Unlink { .. }
@@ -318,6 +322,10 @@ impl Queue {
         (contents.root, contents.next_data_bytes) = (Some(root), 0);
     }
 
+    pub(super) fn dir(&self) -> &Path {
+        &self.dir
+    }
+
     /// Returns the position of the newest operation.
     pub(super) fn end(&self) -> u64 {
         self.contents.lock().end
@@ -363,6 +371,18 @@ impl Queue {
         let last = contents.subjects.get(&subject.hashed()).copied();
         last.filter(|last| oldest.is_some_and(|oldest| oldest <= *last))
             .unwrap_or(0)
+    }
+
+    /// Returns the position of the last operation that fills an inode. It may be settled, or 0.
+    pub(super) fn last_filling(&self, ino: Ino) -> u64 {
+        let fillings = &self.contents.lock().fillings;
+        fillings.get(&ino).copied().unwrap_or(0)
+    }
+
+    /// Returns the time of the oldest operation that is neither settled nor cancelled.
+    pub(super) fn oldest_time(&self) -> Option<Time> {
+        let entries = &self.contents.lock().entries;
+        Some(entries.iter().find_map(Entry::operation)?.time)
     }
 
     /// Returns a position from `settled` on, and the inodes that the operations after it change, in ascending order.
@@ -452,6 +472,7 @@ impl Queue {
         if contents.subjects.len() > 8 * contents.entries.len() {
             contents.subjects.retain(|_, last| *last > position);
             contents.inodes.retain(|_, last| *last > position);
+            contents.fillings.retain(|_, last| *last > position);
         }
         let older = contents.segments.iter().rev().skip(1);
         let mut sent_bytes = 0;

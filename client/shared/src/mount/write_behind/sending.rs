@@ -3,7 +3,7 @@
 //! The data of a parcel is uploaded and pushed while earlier parcels are carried out. Only the records go through the
 //! tail, one call at a time, and in calls that are short enough not to hold up the changes of other mounts.
 
-use super::parcel::{Parcel, announce};
+use super::parcel::Parcel;
 use super::stranding::Cause;
 use crate::blocking;
 use crate::error::SharedError;
@@ -12,7 +12,7 @@ use crate::mount::link::STAGING_MAX;
 use crate::mount::write_buffer::upload_bytes_after;
 use crate::mount::writes::INLINE_BYTES_MAX;
 use crate::mount::{Result, SharedMount};
-use crate::protocol::{Answer, Call, Reply, WriteData};
+use crate::protocol::{Answer, Reply, WriteData};
 use qsfs_fs::filesystem::FsError;
 use qsfs_fs::internal::QUEUE_SLOT;
 use qsfs_fs::namespace::Ino;
@@ -142,7 +142,11 @@ impl SharedMount {
     async fn send_parcels(self: &Arc<Self>) -> Sending {
         // A former process, or a call without a reply, may have got further than this mount knows.
         self.settle().await?;
+        let done = self.write_behind.state.lock().done;
         self.note_progress().await?;
+        if self.write_behind.state.lock().done != done {
+            self.note_marked(0);
+        }
         self.check_queue()?;
         let (parcels, uploaded) = mpsc::channel(PARCELS_AHEAD);
         tokio::select! {
@@ -351,7 +355,10 @@ impl SharedMount {
             let Some(data) = parcel.payload.on(self, &link, self.queue_waiter()).await? else {
                 continue;
             };
-            let mut call = parcel.next_call(length.operations, data);
+            let Some(knows_marks) = self.knows_marks(&link).await? else {
+                continue;
+            };
+            let call = parcel.next_call(length.operations, data);
             if let WriteData::Inline(data) = &call.data {
                 self.admit_upload(&link, data.len()).await;
             }
@@ -362,9 +369,8 @@ impl SharedMount {
                 (state.sent, state.announced) = (last, state.end());
                 state.announced
             });
-            announce(&mut call.operations, self.identity.mount, end);
-            let Some(Reply { sequence, answer }) =
-                link.call((QUEUE_SLOT, 0), Call::Queued(call), None).await
+            let call = blocking(|| self.call_with_news(call, (&view.filesystem, knows_marks), end));
+            let Some(Reply { sequence, answer }) = link.call((QUEUE_SLOT, 0), call, None).await
             else {
                 continue;
             };
@@ -377,7 +383,9 @@ impl SharedMount {
                 continue;
             }
             self.note_progress().await?;
-            if matches!(answer, Answer::Done(_)) {
+            let is_done = matches!(answer, Answer::Done(_));
+            self.note_marked(if is_done && knows_marks { end } else { 0 });
+            if is_done {
                 parcel.note_sent(last);
                 length.note(count, asked.elapsed());
             }

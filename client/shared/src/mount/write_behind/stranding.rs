@@ -62,16 +62,17 @@ fn cannot_keep(aside: &Path, source: io::Error) -> SharedError {
     .into()
 }
 
-fn may_destroy(entry: &Entry) -> bool {
-    entry.operation().is_some_and(|operation| {
-        matches!(
-            operation.action,
+fn may_destroy(entry: &Entry, sources: &BTreeSet<Ino>) -> bool {
+    entry
+        .operation()
+        .is_some_and(|operation| match operation.action {
             Action::Unlink { .. }
-                | Action::Rmdir { .. }
-                | Action::Rename { .. }
-                | Action::SetAttr { size: Some(_), .. }
-        )
-    })
+            | Action::Rmdir { .. }
+            | Action::Rename { .. }
+            | Action::SetAttr { size: Some(_), .. } => true,
+            Action::Write { ino, .. } | Action::Punch { ino, .. } => sources.contains(&ino),
+            _ => false,
+        })
 }
 
 /// Returns the trees that must be stranded with these, each with the position of its first operation. A tree in which
@@ -80,7 +81,7 @@ fn may_destroy(entry: &Entry) -> bool {
 fn with_dependents(
     queue: &Queue,
     roots: &BTreeSet<Ino>,
-    independent: &BTreeSet<Ino>,
+    (independent, sources): (&BTreeSet<Ino>, &BTreeSet<Ino>),
 ) -> BTreeMap<Ino, u64> {
     let mut entries = queue.entries_after(0, |_| true);
     entries.retain(|entry| !entry.is_cancelled());
@@ -88,7 +89,8 @@ fn with_dependents(
         .iter()
         .skip_while(|entry| !roots.contains(&entry.root));
     let stranded = behind.filter(|entry| {
-        roots.contains(&entry.root) || (!independent.contains(&entry.root) && may_destroy(entry))
+        roots.contains(&entry.root)
+            || (!independent.contains(&entry.root) && may_destroy(entry, sources))
     });
     let stranded = BTreeSet::from_iter(stranded.map(|entry| entry.root));
     let of_stranded = entries
@@ -185,11 +187,19 @@ impl SharedMount {
                 .filter(|(_, tree)| !tree.may_have_removed_source);
             independent.map(|(root, _)| *root).collect()
         };
-        let firsts = blocking(|| with_dependents(queue, &roots, &independent));
+        let firsts = blocking(|| with_dependents(queue, &roots, (&independent, &sources)));
         self.end_trees(&Vec::from_iter(firsts.keys().copied()))
             .await;
         self.fail_waits(firsts.values().min().copied(), QueueFailure::Stranded);
         self.renew_link().await;
+        // Other machines must not take what has arrived for the whole, once they have the trees.
+        match self.send_marks().await {
+            Err(error @ SharedError::Unavailable(_)) => return Err(error),
+            Err(error) => {
+                tracing::warn!(%error, "the parts of stranded files are not marked as incomplete")
+            }
+            Ok(()) => {}
+        }
         let replica = self.view().await?.filesystem;
         let sent = behind.state.lock().done;
         let trees = blocking(|| histories(queue, &firsts.keys().copied().collect()));
