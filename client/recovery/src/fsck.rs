@@ -223,7 +223,8 @@ fn check_namespace(
     }));
     problems.extend(unsent_parts(namespace)?.keys().map(|path| {
         format!(
-            "/{}: a mount with --write-behind has sent only a part of it; replace it, or accept that part with `touch -a`",
+            "/{}: a mount with --write-behind has sent only a part of it; replace it, or accept that part with \
+             `touch -a`",
             path.display()
         )
     }));

@@ -278,8 +278,8 @@ impl<V: VolumeCalls> ObjectStore<V> {
         Ok(page)
     }
 
-    /// Returns a page with all that living owners had queued for it. With it come the roots of the trees that it touches,
-    /// and its directories that are marked as incomplete.
+    /// Returns a page with all that living owners had queued for it. With it come the roots of the trees that it
+    /// touches, and its directories that are marked as incomplete.
     async fn list_arrived(
         &self,
         root: Ino,

@@ -13,7 +13,7 @@ use std::os::unix::ffi::OsStrExt;
 /// Block size that `statfs` reports.
 const STATFS_BLOCK_BYTES: u32 = 4096;
 
-/// Lets the entries of an incomplete directory reach the program. The error comes with the next request, which has none.
+/// Lets the entries of an incomplete directory reach the program. The error comes with the next request.
 pub(super) fn defer_incomplete(
     listed: Result<(), FsError>,
     has_entries: bool,

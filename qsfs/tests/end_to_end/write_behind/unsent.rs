@@ -121,7 +121,12 @@ fn nothing_behind_stranded_work_takes_effect_or_is_confirmed() {
         errno(fs::remove_file(laptop.dir.join("old/1"))),
         Some(libc::EIO)
     );
-    let sync = |path: &str| File::open(laptop.dir.join(path)).and_then(|file| file.sync_all());
+    // The incomplete file can be opened only for writing.
+    let sync = |path: &str| {
+        let (path, mut options) = (laptop.dir.join(path), File::options());
+        let options = options.read(path.is_dir()).write(!path.is_dir());
+        options.open(path)?.sync_all()
+    };
     for _ in 0..2 {
         assert_eq!(
             [errno(sync("new")), errno(sync("new/long"))],
@@ -252,7 +257,7 @@ fn nobody_reads_a_part_as_the_whole_and_complete_files_stay_readable() {
     let Some((cluster, [desk, laptop])) = start([&[], BEHIND]) else {
         return;
     };
-    let follower = ClientMachine::mount(&cluster, 3, &["-o", "ro,noopen"]);
+    let follower = ClientMachine::mount(&cluster, 3, &["-o", "ro"]);
     shell(
         &laptop.dir,
         "mkdir -p tree/done; echo done > tree/done/file; echo start > tree/large; sync tree",
@@ -304,13 +309,14 @@ fn nobody_reads_a_part_as_the_whole_and_complete_files_stay_readable() {
         "tree/done/file\ntree/large.qsfs-incomplete\ntree/sent\n"
     );
 
-    shell(
-        &desk.dir,
-        "echo whole > tree/large; touch -a tree/below; ls tree/below",
-    );
-    assert_eq!(shell(&desk.dir, "cat tree/large"), "whole\n");
-    shell(&desk.dir, "if rm -r tree; then false; fi; rm -r tree");
-    assert_parts_refused(&desk.dir.join(".snapshots/away"));
+    // Without `open`, the first read fails.
+    drop(laptop);
+    cluster.run("umount ~/client-1").ok();
+    let unshared = ClientMachine::mount(&cluster, 4, &["--takeover", "-o", "noopen"]);
+    assert_parts_refused(&unshared.dir);
+    let repairs = "echo whole > tree/large; touch -a tree/below; ls tree/below; cat tree/large";
+    assert_eq!(shell(&unshared.dir, repairs), "whole\n");
+    shell(&unshared.dir, "if rm -r tree; then false; fi; rm -r tree");
 }
 
 /// Reads a file or lists a directory, and returns the first error.
