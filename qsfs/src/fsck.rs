@@ -139,6 +139,12 @@ fn verdict(outcome: &FsckOutcome, repair: bool) -> Result<(), CommandError> {
             ErrorKind::FindingsRemain,
             "these files can be read, but other states of the volume have lost data; see `qsfs status`",
         )
+    } else if report.problems.is_empty() && !outcome.incomplete_files.is_empty() {
+        (
+            ErrorKind::FindingsRemain,
+            "a mount with --write-behind has not sent the rest of these files; start that mount, replace them, or \
+             accept their parts with `touch -a`",
+        )
     } else if report.problems.is_empty() {
         return Ok(());
     } else if repair {
@@ -174,6 +180,7 @@ fn render(outcome: &FsckOutcome) -> String {
         let names = file.snapshots.join(", ");
         lines.push(format!("cannot be read in {noun} {names}: {}", file.path));
     }
+    lines.extend((outcome.incomplete_files.iter()).map(|path| format!("incomplete: {path}")));
     lines.extend(accept_loss::lines(outcome));
     if outcome.snapshots_may_have_more {
         lines.push(

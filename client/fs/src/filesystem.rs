@@ -59,7 +59,7 @@ use qsfs_zstor::id::DatafileId;
 use quota_moves::QuotaMoves;
 use removed_inodes::RemovedInodes;
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -240,6 +240,8 @@ pub struct FileSystem {
     fenced: AtomicBool,
     /// See [`Self::take_change_attempt`].
     change_attempted: AtomicBool,
+    /// The number of the incomplete inode that the log has named last.
+    last_refused: AtomicU64,
     role: role::WriteRole,
     snapshot_state: snapshots::SnapshotState,
     /// Each write holds this lock in shared mode from storing its data until the journal refers to that data. Taking
@@ -278,6 +280,7 @@ impl FileSystem {
             removed: RemovedInodes::default(),
             fenced: AtomicBool::new(false),
             change_attempted: AtomicBool::new(false),
+            last_refused: AtomicU64::default(),
             writes: RwLock::default(),
         };
         if !filesystem.options.read_only {

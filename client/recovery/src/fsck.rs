@@ -181,6 +181,9 @@ pub async fn check_in_detail(
         accepted_in_snapshots: affected
             .accepted
             .in_snapshots(namespace, &FileExtent::is_lost)?,
+        incomplete_files: (unsent_parts(namespace)?.keys())
+            .map(|path| path.display().to_string())
+            .collect(),
         damaged_datafiles: Vec::from_iter(damaged),
         unrecorded_datafiles: affected.unrecorded.iter().map(|id| id.0).collect(),
         lost_parts: affected.lost_parts,
@@ -219,13 +222,6 @@ fn check_namespace(
             "inode {} (/{}): {what}",
             ino.0,
             paths.get(ino).cloned().unwrap_or_default().display()
-        )
-    }));
-    problems.extend(unsent_parts(namespace)?.keys().map(|path| {
-        format!(
-            "/{}: a mount with --write-behind has sent only a part of it; replace it, or accept that part with \
-             `touch -a`",
-            path.display()
         )
     }));
     report.unreadable_files = namespace

@@ -7,6 +7,7 @@ use super::{AttributeChange, FileSystem, FsError, TimeChange};
 use crate::namespace::{
     Action, ActionGroup, Ino, MemberRole, NamespaceError, PlanContext, Time, XattrMode,
 };
+use std::sync::atomic::Ordering;
 
 /// The name of the mark. Its value is empty.
 pub const INCOMPLETE_XATTR: &str = "trusted.qsfs.incomplete";
@@ -110,11 +111,14 @@ impl FileSystem {
         {
             return Ok(());
         }
-        tracing::warn!(
-            ino = ino.0,
-            "a file or directory is not read, because a mount with --write-behind has sent only a part of it; wait \
-             for that mount, or accept that part with `touch -a`"
-        );
+        // A program may try again and again.
+        if self.last_refused.swap(ino.0, Ordering::Relaxed) != ino.0 {
+            tracing::warn!(
+                ino = ino.0,
+                "a file or directory is not read, because a mount with --write-behind has sent only a part of it; \
+                 wait for that mount, or accept that part with `touch -a`"
+            );
+        }
         Err(FsError::Owned(ino))
     }
 

@@ -23,6 +23,8 @@ pub struct FsckOutcome {
     pub accepted_files: Vec<String>,
     /// The same for the files of snapshots.
     pub accepted_in_snapshots: Vec<UnreadableVersions>,
+    /// The files and directories of which a mount with write-behind has sent only a part.
+    pub incomplete_files: Vec<String>,
     /// The datafiles of which some chunks cannot be read.
     pub damaged_datafiles: Vec<u64>,
     /// The part of `damaged_datafiles` of which files use bytes that no record describes.

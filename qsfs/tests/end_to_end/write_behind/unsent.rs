@@ -292,11 +292,9 @@ fn nobody_reads_a_part_as_the_whole_and_complete_files_stay_readable() {
     wait_stranded(&cluster);
     assert_parts_refused(&desk.dir);
     cluster.run("sync ~/client-1").ok();
-    let checked = cluster.run("fsck dev --kit ~/dev/volume.kit").code_is(14);
-    assert_has(
-        &checked.stdout,
-        &["/tree/large: a mount with --write-behind", "/tree/below: "],
-    );
+    let checked = cluster.run("fsck dev --kit ~/dev/volume.kit").code_is(3);
+    let lines = "incomplete: tree\nincomplete: tree/below\nincomplete: tree/large\nchecked";
+    assert_has(&checked.stdout, &[lines]);
     let extracted = cluster
         .run("extract --kit ~/dev/volume.kit --from ~/dev --to ~/extracted")
         .code_is(14);
