@@ -442,7 +442,6 @@ impl FileSystem {
                 // Check again under the lock, because a handover may have begun.
                 self.writable()?;
                 let mut together: ActionGroup = plan(found)?.into();
-                incomplete::follow_removal(found, &mut together)?;
                 self.settle_ownership(found, &mut together)?;
                 together.also.extend(sharing::note_result(&together.action));
                 for action in std::iter::once(&together.action).chain(&together.also) {

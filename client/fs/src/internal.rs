@@ -1,6 +1,8 @@
 //! What the other crates of QSFS need from this one. It is not offered to other programs, and may change at any time.
 
-pub use crate::filesystem::incomplete::{INCOMPLETE_XATTR, filled_by, remove_mark, set_mark};
+pub use crate::filesystem::incomplete::{
+    INCOMPLETE_XATTR, ends_mark, filled_by, remove_mark, set_mark,
+};
 pub use crate::filesystem::lost::LOST_XATTR;
 pub use crate::filesystem::objects::{OBJECT_XATTR, SETTER_XATTR, UMASK_XATTR, is_listed};
 pub use crate::local_file::{

@@ -377,6 +377,7 @@ impl SharedMount {
         let leader = state.leader.clone();
         drop(state);
         let problem = problem.or_else(|| leader.as_ref().and_then(|_| self.gone_owner_problem()));
+        let problem = problem.or_else(|| self.incomplete_problem());
         SharedReport {
             leads: leader.is_some(),
             problem: problem.unwrap_or_default(),

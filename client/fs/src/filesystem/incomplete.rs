@@ -50,41 +50,24 @@ pub const fn filled_by(action: &Action) -> Option<Ino> {
     }
 }
 
-fn remove_if_marked(plan: &PlanContext<'_, '_>, ino: Ino) -> Result<Option<Action>, FsError> {
-    let mark = plan.xattr(ino, INCOMPLETE_XATTR.as_bytes())?;
-    Ok(mark.map(|_| remove_mark(ino)))
+/// Whether a change empties a file, or is the `touch -a` with which a user accepts a part. Other changes keep the mark,
+/// because programs make them without knowing that something is missing.
+pub fn ends_mark(change: AttributeChange) -> bool {
+    let acceptance = AttributeChange {
+        atime: Some(TimeChange::Now),
+        ..AttributeChange::default()
+    };
+    change.size == Some(0) || change == acceptance
 }
 
-/// Removes the mark of a file that is emptied, or of an inode that a user accepts with `touch -a`. Other changes keep
-/// it, because programs make them without knowing that something is missing.
+/// Returns the action that removes the mark of an inode, if it has one that this change ends.
 pub(super) fn follow_change(
     plan: &PlanContext<'_, '_>,
     ino: Ino,
     change: AttributeChange,
 ) -> Result<Option<Action>, FsError> {
-    let acceptance = AttributeChange {
-        atime: Some(TimeChange::Now),
-        ..AttributeChange::default()
-    };
-    match change.size == Some(0) || change == acceptance {
-        true => remove_if_marked(plan, ino),
-        false => Ok(None),
-    }
-}
-
-/// Removes the mark of a directory that loses its last name, so that a second `rm -r` meets no error.
-pub(super) fn follow_removal(
-    plan: &PlanContext<'_, '_>,
-    group: &mut ActionGroup,
-) -> Result<(), FsError> {
-    if let Action::Unlink { parent, .. } | Action::Rmdir { parent, .. } = group.action
-        && plan.entry_count(parent)? == 1
-        && let Some(removal) = remove_if_marked(plan, parent)?
-    {
-        // A later action may remove the directory.
-        group.also.insert(0, removal);
-    }
-    Ok(())
+    let is_ended = ends_mark(change) && plan.xattr(ino, INCOMPLETE_XATTR.as_bytes())?.is_some();
+    Ok(is_ended.then(|| remove_mark(ino)))
 }
 
 impl FileSystem {
@@ -120,6 +103,13 @@ impl FileSystem {
             );
         }
         Err(FsError::Owned(ino))
+    }
+
+    /// Returns the inode for which [`Self::check_whole`] has failed last, if it is still incomplete.
+    #[doc(hidden)]
+    pub fn last_refused(&self) -> Option<Ino> {
+        let ino = Ino(self.last_refused.load(Ordering::Relaxed));
+        (ino.snapshot() == 0 && self.is_incomplete(ino).unwrap_or(false)).then_some(ino)
     }
 
     /// Marks inodes that exist as incomplete, whoever owns them. `time` becomes their ctime.

@@ -219,7 +219,10 @@ impl FileSystem {
             clear_privileges: false,
         };
         // The removal may be stranded, and the empty file must then not pass for the whole one.
-        let mark = (self.namespace.queue_has_marks(tree.mount)?).then(|| set_mark(ino));
+        // A file without bytes may have been emptied by the queue meanwhile.
+        let has_bytes = (self.namespace.attributes(ino)?).is_some_and(|file| file.allocated > 0);
+        let mark =
+            (has_bytes && self.namespace.queue_has_marks(tree.mount)?).then(|| set_mark(ino));
         let emptying = ActionGroup::new(emptying, Vec::from_iter(mark));
         self.namespace.execute(
             now,

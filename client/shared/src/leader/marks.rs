@@ -4,11 +4,11 @@
 //! first of them, or by the operation that creates it, and the last operation that fills it removes the mark.
 
 use super::Leader;
-use crate::late_work::{date_of, is_queued_until};
+use crate::late_work::is_queued_until;
 use crate::protocol::{QueuedOperation, QueuedOperations, Unsent};
 use qsfs_fs::filesystem::FsError;
 use qsfs_fs::internal::{filled_by, remove_mark, set_mark};
-use qsfs_fs::namespace::{Action, ApplyError, Ino, MountId, Time};
+use qsfs_fs::namespace::{Action, ApplyError, Attributes, Ino, MountId, Time};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Stands for the position of an operation that comes with a later call.
@@ -43,6 +43,14 @@ impl Marks {
         }
         actions.extend(changes);
     }
+}
+
+/// Whether nobody has rewritten or accepted an inode since the owner's last work on it, in a tree that was taken.
+fn is_left_alone(file: &Attributes, since: Time) -> bool {
+    // Only `touch` sets both times.
+    let is_accepted = file.atime == file.ctime;
+    let has_own_bytes = file.kind() == libc::S_IFDIR || is_queued_until(file.mtime, since);
+    is_queued_until(file.ctime, since) || (has_own_bytes && !is_accepted)
 }
 
 impl Leader {
@@ -86,18 +94,16 @@ impl Leader {
             } else if is_own(ino) {
                 // What the next operation completes needs no record of its own.
                 new.extend((Some(last) != next).then_some(ino));
-            } else if is_queued_until(file.ctime, unsent.since) {
-                // The tree was taken from the mount, and nobody has replaced or accepted this part since.
+            } else if is_left_alone(&file, unsent.since) {
                 new.push(ino);
             }
         }
-        let time = date_of(unsent.since, now).min(now);
-        match self.filesystem.mark_incomplete(&new, time) {
+        match self.filesystem.mark_incomplete(&new, now) {
             Ok(()) => marks.marked.extend(new),
             // A file without a name may have been removed meanwhile. The others must get their marks all the same.
             Err(FsError::Apply(error)) if !matches!(error, ApplyError::Table(_)) => {
                 for ino in new {
-                    if self.filesystem.mark_incomplete(&[ino], time).is_ok() {
+                    if self.filesystem.mark_incomplete(&[ino], now).is_ok() {
                         marks.marked.insert(ino);
                     }
                 }
@@ -105,5 +111,43 @@ impl Leader {
             Err(error) => return Err(error),
         }
         Ok(marks)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A new name or a new mode, with which the tree was taken, kept the returning owner from marking the inode.
+    #[test]
+    fn only_new_bytes_and_an_acceptance_keep_a_taken_inode_unmarked() {
+        let at = |seconds| Time { seconds, nanos: 0 };
+        for (kind, [atime, mtime, ctime], is_marked) in [
+            (libc::S_IFREG, [1, 1, 1], true),
+            (libc::S_IFREG, [1, 99, 1], true),
+            (libc::S_IFREG, [1, 1, 9], true),
+            (libc::S_IFREG, [9, 1, 1], true),
+            (libc::S_IFDIR, [1, 9, 9], true),
+            (libc::S_IFREG, [1, 9, 9], false),
+            (libc::S_IFREG, [9, 1, 9], false),
+            (libc::S_IFDIR, [9, 1, 9], false),
+        ] {
+            let file = Attributes {
+                ino: Ino(2),
+                mode: kind,
+                nlink: 1,
+                uid: 0,
+                gid: 0,
+                rdev: 0,
+                size: 0,
+                allocated: 0,
+                atime: at(atime),
+                mtime: at(mtime),
+                ctime: at(ctime),
+                btime: at(1),
+                flags: 0,
+            };
+            assert_eq!(is_left_alone(&file, at(5)), is_marked, "{file:?}");
+        }
     }
 }

@@ -129,6 +129,15 @@ impl SharedMount {
         ))
     }
 
+    /// Describes the incomplete file or directory that a program here has met last.
+    pub(super) fn incomplete_problem(&self) -> Option<String> {
+        Some(format!(
+            "inode {} cannot be read, because a mount with --write-behind has sent only a part of it; list such files \
+             with `qsfs fsck`, and replace them, or accept their parts with `touch -a`",
+            self.filesystem()?.last_refused()?.0
+        ))
+    }
+
     /// Keeps what the owner of a tree has just said about its queue.
     fn note_owner_blocked(&self, root: Ino, is_blocked: bool) {
         let owners = (self.filesystem()).map(|replica| replica.namespace().owners());

@@ -12,6 +12,7 @@ use crate::change::{Change, NewFile};
 use crate::error::SharedError;
 use crate::protocol::Call;
 use qsfs_fs::filesystem::{AttributeChange, Caller, FileSystem, FsError, NewMode};
+use qsfs_fs::internal::ends_mark;
 use qsfs_fs::namespace::{Attributes, Ino, Time};
 use std::sync::Arc;
 
@@ -287,6 +288,9 @@ impl SharedMount {
                 return Ok(removed);
             }
             changed?;
+            if ends_mark(change) {
+                self.end_mark(ino, caller).await?;
+            }
         }
         if change.size == Some(0) {
             self.failed_files.lock().take(ino);

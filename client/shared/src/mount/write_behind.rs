@@ -328,6 +328,18 @@ impl SharedMount {
             Some(name) => last_change(Subject::Name(*ino, name)),
             None => last_change(Subject::File(*ino)).max(last_change(Subject::Listing(*ino))),
         };
+        let is_doubted = queue
+            .as_ref()
+            .is_some_and(|queue| queue.last_filling(*ino) == queue::NEVER);
+        // Until the tree is given up, readers would take what has arrived for the whole.
+        if name.is_none() && (is_doubted || self.check_not_stranded(*ino).is_err()) {
+            return OwnerAnswer {
+                position: queue::NEVER,
+                tree_position,
+                attributes,
+                is_blocked: true,
+            };
+        }
         OwnerAnswer {
             // The operations of a stranded tree stay in the queue for a while.
             position: position.min(tree_position),

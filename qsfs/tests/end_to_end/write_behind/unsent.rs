@@ -291,6 +291,10 @@ fn nobody_reads_a_part_as_the_whole_and_complete_files_stay_readable() {
     laptop.signal(Signal::SIGCONT);
     wait_stranded(&cluster);
     assert_parts_refused(&desk.dir);
+    wait_for("the mount to name the part", || {
+        let problem = report(&cluster, &desk)?.problem;
+        holds(problem.contains("has sent only a part"), problem)
+    });
     cluster.run("sync ~/client-1").ok();
     let checked = cluster.run("fsck dev --kit ~/dev/volume.kit").code_is(3);
     let lines = "incomplete: tree\nincomplete: tree/below\nincomplete: tree/large\nchecked";
@@ -314,7 +318,10 @@ fn nobody_reads_a_part_as_the_whole_and_complete_files_stay_readable() {
     assert_parts_refused(&unshared.dir);
     let repairs = "echo whole > tree/large; touch -a tree/below; ls tree/below; cat tree/large";
     assert_eq!(shell(&unshared.dir, repairs), "whole\n");
-    shell(&unshared.dir, "if rm -r tree; then false; fi; rm -r tree");
+    shell(
+        &unshared.dir,
+        "if rm -r tree; then false; fi; find tree -type d -exec touch -a {} \\; ; rm -r tree",
+    );
 }
 
 /// Reads a file or lists a directory, and returns the first error.

@@ -40,7 +40,8 @@ impl SharedMount {
             let state = &mut *behind.state.lock();
             let tree = state.trees.get_mut(&root)?;
             let quiet = now.saturating_sub(tree.changed_at);
-            if quiet < QUIET_MIN || state.blocked.is_some() {
+            // Only a question tells a reader that the rest of a file will never come.
+            if quiet < QUIET_MIN || state.blocked.is_some() || tree.stage == super::Stage::Absent {
                 return None;
             }
             let time = wanted.min(quiet / QUIET_PART).min(TIME_MAX);

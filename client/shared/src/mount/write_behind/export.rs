@@ -202,7 +202,7 @@ impl TreeExport {
             };
             for lost in self.history.lost.range(first.saturating_sub(1)..=last + 1) {
                 match *lost > self.sent {
-                    true => inode.is_incomplete = true,
+                    true => (inode.is_incomplete, inode.is_changed) = (true, true),
                     false => inode.base = Base::Missing,
                 }
             }

@@ -6,14 +6,15 @@
 use super::parcel::announce;
 use super::queue::Queue;
 use crate::blocking;
+use crate::change::Change;
 use crate::mount::calls::PreparedCall;
 use crate::mount::link::Link;
 use crate::mount::space_waits::Waiter;
 use crate::mount::{Result, SharedMount};
 use crate::protocol::{Call, QueuedOperations, Unsent, WriteData};
 use bytes::Bytes;
-use qsfs_fs::filesystem::FileSystem;
-use qsfs_fs::internal::{filled_by, remove_mark, set_mark};
+use qsfs_fs::filesystem::{Caller, FileSystem, FsError};
+use qsfs_fs::internal::{INCOMPLETE_XATTR, filled_by, remove_mark, set_mark};
 use qsfs_fs::namespace::{Action, Ino};
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -47,9 +48,14 @@ fn unsent(queue: &Queue, queued: &QueuedOperations, known: u64) -> Unsent {
     }
 }
 
-const fn created_by(action: &Action) -> Option<Ino> {
+/// Returns the file or directory that an action creates.
+pub(super) const fn created_by(action: &Action) -> Option<Ino> {
     match action {
-        Action::Create { ino, .. } => Some(*ino),
+        Action::Create { ino, mode, .. }
+            if matches!(*mode & libc::S_IFMT, libc::S_IFREG | libc::S_IFDIR) =>
+        {
+            Some(*ino)
+        }
         _ => None,
     }
 }
@@ -129,6 +135,41 @@ impl SharedMount {
             }
             None => Call::Queued(queued),
         }
+    }
+
+    /// Keeps the files from counting as complete of which a left queue may have lost something.
+    pub(super) async fn doubt_losses(&self) -> Result<()> {
+        let replica = self.view().await?.filesystem;
+        let known_end = replica.namespace().queue_end(self.identity.mount);
+        let known_end = known_end.map_err(FsError::from)?;
+        let queue = self.write_behind.state.lock().queue.clone();
+        let marked = |ino| replica.is_incomplete(ino).unwrap_or(true);
+        if blocking(|| queue.is_some_and(|queue| queue.doubt_losses(known_end, marked))) {
+            tracing::error!(
+                "the queue of write-behind has lost operations through a power failure or damage; `qsfs fsck` lists \
+                 the files that may be incomplete"
+            );
+        }
+        Ok(())
+    }
+
+    /// Lets an acceptance or an emptying remove the mark, although a leader of version 0.10.0 has carried it out.
+    pub(in crate::mount) async fn end_mark(
+        self: &Arc<Self>,
+        ino: Ino,
+        caller: Caller,
+    ) -> Result<()> {
+        let replica = self.filesystem().filter(|_| self.root_of(ino).is_none());
+        let is_old = |link: &Arc<Link>| !link.knows_marks.load(Ordering::Relaxed);
+        let has_old_leader = self.state.lock().contact.link.as_ref().is_some_and(is_old);
+        if has_old_leader
+            && replica.is_some_and(|replica| replica.is_incomplete(ino).unwrap_or(false))
+        {
+            let name = INCOMPLETE_XATTR.into();
+            self.change(Change::RemoveXattr { ino, name }, caller, None)
+                .await?;
+        }
+        Ok(())
     }
 
     /// Notes that operations were carried out, by a call that knew the queue up to this position. It may have removed

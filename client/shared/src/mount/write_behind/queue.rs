@@ -7,6 +7,7 @@
 mod tests;
 
 use super::frames::{Finding, Frame, FrameReader, QueueWriter};
+use super::marking::created_by;
 use crate::mount::replica::Subject;
 use bytes::Bytes;
 use futures::FutureExt;
@@ -35,6 +36,11 @@ const ENTRY_BYTES: u64 = 80;
 const CALLS_PER_PROCESS: u64 = 1 << 40;
 /// The free space that a mount knows may not reflect what was sent in this time.
 const SPACE_KNOWN_AFTER: Duration = Duration::from_secs(20);
+
+/// Lost operations may have continued the work of this many operations before them, since programs copy in parallel.
+const DOUBTED_OPERATIONS: usize = 16;
+/// Stands for the position of a lost operation, which is never sent.
+pub(super) const NEVER: u64 = u64::MAX;
 
 /// An operation that is not settled yet.
 #[derive(Debug, Clone)]
@@ -83,6 +89,8 @@ struct Contents {
     inodes: BTreeMap<Ino, u64>,
     /// The same for each file whose bytes an operation changes, and for each directory to which it adds a name.
     fillings: HashMap<Ino, u64>,
+    /// Whether a former process has left the queue, and nobody has looked for lost operations yet.
+    may_have_losses: bool,
     /// The position of the last operation that changes an inode without naming it, as a removal or a rename does.
     last_indirect: u64,
     /// When data was settled lately, and how much.
@@ -223,6 +231,7 @@ impl Queue {
                 }
             })?;
         }
+        contents.may_have_losses = true;
         Ok(Self {
             dir: dir.to_owned(),
             writer,
@@ -377,6 +386,35 @@ impl Queue {
     pub(super) fn last_filling(&self, ino: Ino) -> u64 {
         let fillings = &self.contents.lock().fillings;
         fillings.get(&ino).copied().unwrap_or(0)
+    }
+
+    /// Looks once for destroyed operations, and for an end that is missing up to `known_end`. Nobody knows what they
+    /// have filled, so the inodes that were being filled then, or that are `marked` by now, never count as complete.
+    /// Returns whether there is such a loss. Blocking.
+    pub(super) fn doubt_losses(&self, known_end: u64, marked: impl Fn(Ino) -> bool) -> bool {
+        let contents = &mut *self.contents.lock();
+        if !std::mem::take(&mut contents.may_have_losses) {
+            return false;
+        }
+        let entries = &contents.entries;
+        let is_destroyed =
+            |index: &usize| entries[*index].is_damaged && entries[*index].record.is_empty();
+        let cut = (known_end > contents.end).then_some(entries.len());
+        let losses = Vec::from_iter((0..entries.len()).filter(is_destroyed).chain(cut));
+        if losses.is_empty() {
+            return false;
+        }
+        let mut doubted =
+            BTreeSet::from_iter(contents.fillings.keys().copied().filter(|ino| marked(*ino)));
+        for loss in losses {
+            let before = entries.range(loss.saturating_sub(DOUBTED_OPERATIONS)..loss);
+            for operation in before.filter_map(Entry::operation) {
+                doubted.extend(filled_by(&operation.action));
+                doubted.extend(created_by(&operation.action));
+            }
+        }
+        (contents.fillings).extend(doubted.into_iter().map(|ino| (ino, NEVER)));
+        true
     }
 
     /// Returns the time of the oldest operation that is neither settled nor cancelled.

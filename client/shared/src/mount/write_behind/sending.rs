@@ -147,6 +147,7 @@ impl SharedMount {
         if self.write_behind.state.lock().done != done {
             self.note_marked(0);
         }
+        self.doubt_losses().await?;
         self.check_queue()?;
         let (parcels, uploaded) = mpsc::channel(PARCELS_AHEAD);
         tokio::select! {

@@ -123,3 +123,32 @@ fn only_writes_that_nobody_can_read_any_more_are_cancelled() {
     assert_eq!(queue.last_change(Subject::File(kept)), 0);
     assert_eq!(queue.last_change(Subject::File(emptied)), 5);
 }
+
+/// The write before a lost one counted as the last, so its file passed for complete.
+#[test]
+fn the_files_before_lost_operations_never_count_as_complete() {
+    let scratch = tempfile::tempdir().unwrap();
+    let dir = scratch.path().join("queue");
+    let [marked, complete, last] = [3, 4, 5].map(Ino);
+    let queue = Queue::create(&dir, WRITER, 0, 0).unwrap();
+    for ino in [marked, complete]
+        .into_iter()
+        .chain([last; DOUBTED_OPERATIONS])
+    {
+        write(&queue, ino, b"a");
+    }
+    let end = queue.end();
+    let doubted = |known_end| {
+        let left = Queue::read(&dir).unwrap();
+        left.doubt_losses(known_end, |ino| ino == marked);
+        [marked, complete, last].map(|ino| left.last_filling(ino) == NEVER)
+    };
+    assert_eq!(doubted(end), [false; 3]);
+    assert_eq!(doubted(end + 1), [true, false, true]);
+    queue.begin_segment().unwrap();
+    write(&queue, last, b"b");
+    queue.begin_segment().unwrap();
+    write(&queue, ROOT, b"c");
+    fs::write(segment_path(&dir, 2), "damage").unwrap();
+    assert_eq!(doubted(end), [true, false, true]);
+}
