@@ -564,6 +564,17 @@ impl Datafile {
         Ok(())
     }
 
+    /// Gives up the unsynced end of a stopped file that is about to be closed. Only this writer knows that the end was
+    /// never durable: the next open would take unreadable bytes there for damage. Does nothing unless the file is
+    /// stopped.
+    #[doc(hidden)]
+    pub fn cut_unsynced(&self) -> Result<(), DatafileError> {
+        match self.is_stopped() {
+            true => self.shared.cut_unsynced(),
+            false => Ok(()),
+        }
+    }
+
     /// Make everything that was appended durable.
     pub fn sync(&self) -> Result<(), DatafileError> {
         self.sync_handle().sync().map(|_| ())

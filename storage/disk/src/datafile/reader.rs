@@ -151,6 +151,15 @@ impl SharedFile {
         self.stopped.store(true, Ordering::Release);
     }
 
+    /// Cuts the file back to what is known to be durable.
+    pub(super) fn cut_unsynced(&self) -> Result<(), DatafileError> {
+        let _syncing = self.syncing.lock();
+        self.file
+            .truncate(self.durable.load(Ordering::Acquire))
+            .and_then(|()| self.file.sync_data())
+            .map_err(|source| self.io("cut the end of", source))
+    }
+
     /// Accept writes again, if `store` succeeds in writing everything up to `length` to the disk.
     pub(super) fn resume(
         &self,

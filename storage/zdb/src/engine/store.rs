@@ -360,6 +360,11 @@ impl DatafileStore {
                 }
             }
         }
+        if self.check_directory().is_ok()
+            && let Err(error) = self.writer.lock().active.cut_unsynced()
+        {
+            tracing::info!(%error, "cannot cut the writes that were never acknowledged");
+        }
         *self.lock.lock() = None;
     }
 

@@ -129,6 +129,29 @@ fn a_failed_sync_loses_no_acknowledged_write() {
     assert!(stopped > 20, "syncs of the datafiles failed: {stopped}");
 }
 
+/// What a failed write had left on the disk looked like a damaged value, and every later start reported it.
+#[test]
+fn the_remains_of_a_failed_write_are_no_damage() {
+    let media = SimMedia::new();
+    let (engine, namespace) = opened(&media);
+    set(&namespace, b"before", b"stored").unwrap();
+    media.inject(DiskFault::FailSync(0));
+    set(&namespace, b"during", b"refused").unwrap_err();
+    let path = std::path::Path::new(super::DIR).join("00000000.zdb");
+    let contents = media.contents(&path).unwrap();
+    let offset = contents.windows(7).position(|bytes| bytes == b"refused");
+    media.flip(&path, offset.unwrap() as u64, 1);
+    engine.close();
+    drop(namespace);
+    let (_engine, namespace) = opened(&media);
+    assert_eq!(namespace.damaged(), []);
+    assert_eq!(namespace.get_blocking(b"during").unwrap(), None);
+    assert_eq!(
+        namespace.get_blocking(b"before").unwrap().unwrap(),
+        b"stored"[..]
+    );
+}
+
 /// Only the datafile was stopped. The namespace refused every write, but seemed alive, so no agent reopened it.
 #[test]
 fn an_append_that_cannot_be_undone_stops_the_namespace() {
