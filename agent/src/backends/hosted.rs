@@ -2,7 +2,7 @@
 //! backend.
 //!
 //! ```text
-//! DIR/qsfs-backend.toml     cluster, location, node, namespace
+//! DIR/qsfs-backend.toml     cluster, location, node, namespace; it has a spare copy
 //! DIR/qsfs-rejoin.toml      the key of the disk, and the delay of deletions
 //! DIR/README.txt            what this is, for a stranger
 //! DIR/qsfs-format.md        how a program can read it
@@ -41,6 +41,7 @@ use nix::sys::stat::fstatat;
 use parking_lot::{Mutex, RwLock};
 use qsfs_disk::atomic_file::{self, FileMode};
 use qsfs_disk::internal::OwnerGuard;
+use qsfs_disk::spare;
 use qsfs_proto::api::Secret;
 use qsfs_proto::backoff::Backoff;
 use qsfs_proto::internal::{AbsentTails, DiskCondition};
@@ -118,8 +119,20 @@ impl BackendMarker {
         )?)
     }
 
+    /// Reads the marker of a disk that may belong to somebody else. It writes only to repair a marker.
     pub(super) fn read(dir: &Path) -> Result<Option<Self>, MarkerError> {
-        match fs::read_to_string(dir.join(MARKER_FILE)) {
+        Self::parse(fs::read_to_string(dir.join(MARKER_FILE)))
+            .or_else(|_| Self::read_with_spare(dir))
+    }
+
+    /// Reads the marker, and keeps its spare copy, from which a bad sector is repaired.
+    fn read_with_spare(dir: &Path) -> Result<Option<Self>, MarkerError> {
+        let is_usable = |text: &str| toml::from_str::<Self>(text).is_ok();
+        Self::parse(spare::read_to_string(&dir.join(MARKER_FILE), is_usable))
+    }
+
+    fn parse(text: io::Result<String>) -> Result<Option<Self>, MarkerError> {
+        match text {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             text => Ok(Some(toml::from_str(&text?)?)),
         }
@@ -535,7 +548,10 @@ impl HostedBackend {
             drop_pages(&file)?;
             file.read(&mut [0])
         };
-        let fails = |name| read(name).is_err_and(|error| qsfs_disk::media::is_unreadable(&error));
+        let fails =
+            |name: &str| read(name).is_err_and(|error| qsfs_disk::media::is_unreadable(&error));
+        // The copy of the marker must not answer from memory for a dead disk. Reading it drops its pages.
+        drop(read(&format!("{MARKER_FILE}.spare")));
         ["pieces/namespace", notes::FORMAT_FILE, MARKER_FILE]
             .into_iter()
             .all(fails)
@@ -575,7 +591,7 @@ impl HostedBackend {
         if !dir.is_dir() {
             return Err(BackendProblem::DirectoryGone(dir));
         }
-        match BackendMarker::read(&dir) {
+        match BackendMarker::read_with_spare(&dir) {
             Ok(Some(marker)) if marker == self.marker => Ok(()),
             Ok(Some(other)) => Err(match self.places.lock().get(&other.namespace) {
                 Some(place) if *place != dir => BackendProblem::Misplaced {

@@ -520,6 +520,32 @@ fn a_directory_with_other_files_or_of_another_cluster_is_refused() {
     assert!(matches!(inspect(), Err(AgentError::BackendNotEmpty(_))));
 }
 
+/// One bad sector in the marker took a whole disk out of service.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_damaged_marker_is_repaired() {
+    let mut node = Node::new(1);
+    node.start();
+    node.settings().await;
+    node.facts(0, |facts| facts.healthy).await;
+    let path = node.dir(0).join(hosted::MARKER_FILE);
+    let marker = std::fs::read(&path).unwrap();
+    let erase = || {
+        let file = std::fs::OpenOptions::new().write(true).open(&path).unwrap();
+        std::io::Write::write_all(&mut &file, &vec![0; marker.len()]).unwrap();
+    };
+    erase();
+    until("the marker is back", async || {
+        (std::fs::read(&path).unwrap() == marker).then_some(())
+    })
+    .await;
+    node.facts(0, |facts| facts.healthy).await;
+    node.stop().await;
+    // The disk can also return to a machine that knows nothing of it.
+    erase();
+    let returning = ReturningDisk::inspect(node.config.cluster, &node.dir(0));
+    assert!(returning.unwrap().is_some());
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_backend_gets_its_notes_at_the_start_and_works_without_them() {
     let mut node = Node::new(3);
