@@ -133,6 +133,7 @@ pub enum Query {
         volume: VolumeId,
     },
     Breaks(VolumeId),
+    RequiredDisks(VolumeId),
 }
 
 impl Query {
@@ -146,6 +147,7 @@ impl Query {
             Self::Tombstones { .. } => "tombstones",
             Self::Forks(_) => "forks",
             Self::Breaks(_) => "breaks",
+            Self::RequiredDisks(_) => "required_disks",
             Self::StoredStripes { .. } => "stored_stripes",
             Self::Offsite { .. } => "offsite",
             Self::Locations { .. } => "locations",
@@ -229,4 +231,5 @@ pub enum Answer {
     Offsite(crate::internal::OffsiteStatus),
     Locations(crate::internal::VolumeLocations),
     Breaks(crate::internal::VolumeBreaks),
+    RequiredDisks(u32),
 }

@@ -375,6 +375,12 @@ pub trait MetadService: Send + Sync + 'static {
         Ok(crate::internal::VolumeLocations::default())
     }
 
+    /// Says how many disks a volume must be able to lose.
+    #[doc(hidden)]
+    fn required_disks(&self, _volume: VolumeId) -> Result<u32, CallError> {
+        Ok(1)
+    }
+
     /// Reads a page of the records that cannot be read, and have a shard that is damaged or on a lost backend.
     #[doc(hidden)]
     fn lost_records(

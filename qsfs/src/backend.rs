@@ -194,7 +194,8 @@ async fn check_policies_without(connection: &ClusterConnection, id: u64) -> Resu
     let sites = SiteMap::new(client.backends().await?).with_disks(disks);
     for volume in volumes {
         let locations = client.locations(volume.id).await?;
-        sites.check_volume_can_spare(BackendId(id), &volume, &locations)?;
+        let disks = client.required_disks(volume.id).await?;
+        sites.check_volume_can_spare(BackendId(id), (&volume, disks), &locations)?;
     }
     Ok(())
 }

@@ -262,6 +262,13 @@ fn volume_lines(volume: &VolumeStatus) -> String {
             losses(volume.loss_budget)
         );
     }
+    if volume.journals_without_extra_parity > 0 {
+        let _ = write!(
+            text,
+            "\n  journals that still lack their extra parity: {}",
+            volume.journals_without_extra_parity
+        );
+    }
     let _ = write!(text, "\n  at risk: {}", at_risk(volume));
     if volume.snapshot_bytes > 0 {
         let _ = write!(

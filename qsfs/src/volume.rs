@@ -20,13 +20,14 @@ use qsfs_admin::connection::ClusterConnection;
 use qsfs_admin::internal::ClusterChoice;
 use qsfs_admin::internal::ParseError;
 use qsfs_admin::internal::{
-    PolicyRequest, check_space_at, locations_line, policy_plan, policy_summary,
+    PolicyRequest, SurviveOption, check_space_at, locations_line, policy_plan, policy_summary,
 };
 use qsfs_admin::policy;
 pub(crate) use qsfs_admin::volume::NewVolume;
 use qsfs_admin::volume::SettingsChange;
 use qsfs_proto::api::{FsyncMode, Mutation, Volume, VolumeSettings};
 use qsfs_zstor::id::{DatafileId, LocationName, Stream, VolumeName};
+use qsfs_zstor::internal::DiskShares;
 use qsfs_zstor::placement::RequiredSurvival;
 use qsfs_zstor::policy::Geometry;
 use serde_json::{Value, json};
@@ -123,10 +124,10 @@ pub(crate) struct CreateArguments {
     /// the disks hold most]
     #[arg(long, value_name = "K+M", required_unless_present_any = ["survive", "locations"])]
     policy: Option<Geometry>,
-    /// Failures that data must survive at the same time, such as location=1,node=1 [default: the most that
+    /// Failures that data must survive at the same time, such as location=1,disk=2 [default: the most that
     /// --policy allows]
-    #[arg(long, value_name = "location=N,node=N", value_parser = parse_survive)]
-    survive: Option<RequiredSurvival>,
+    #[arg(long, value_name = "location=N,node=N,disk=N", value_parser = parse_survive_with_disks)]
+    survive: Option<SurviveOption>,
     /// Locations at which a volume stays that need not survive the loss of one, or all [default: the main home if its
     /// disks can meet the policy, otherwise all present locations]
     #[arg(long, value_name = "NAME,...", value_delimiter = ',')]
@@ -147,9 +148,10 @@ pub(crate) struct PolicyChange {
     /// New number of data and parity shards; the agents re-encode existing data in the background
     #[arg(long, value_name = "K+M")]
     policy: Option<Geometry>,
-    /// Failures that data must survive from now on, as for `volume create`
-    #[arg(long, value_name = "location=N,node=N", value_parser = parse_survive)]
-    survive: Option<RequiredSurvival>,
+    /// Failures that data must survive from now on, as for `volume create`. The number of disks stays unless it is
+    /// named, and if only that is named, the rest stays
+    #[arg(long, value_name = "location=N,node=N,disk=N", value_parser = parse_survive_with_disks)]
+    survive: Option<SurviveOption>,
     /// Locations at which the volume stays from now on, as for `volume create`; the agents move existing data there
     #[arg(long, value_name = "NAME,...", value_delimiter = ',')]
     locations: Vec<LocationName>,
@@ -162,7 +164,8 @@ impl PolicyChange {
     fn request(&self) -> PolicyRequest<'_> {
         PolicyRequest {
             geometry: self.policy,
-            survive: self.survive,
+            survive: self.survive.and_then(|survive| survive.losses),
+            disks: self.survive.and_then(|survive| survive.disks),
             locations: &self.locations,
         }
     }
@@ -227,15 +230,32 @@ async fn warn_of_fsync(connection: &ClusterConnection, arguments: &VolumeSetting
     }
 }
 
+/// Parses `--survive` where it cannot name disks.
 pub(crate) fn parse_survive(text: &str) -> Result<RequiredSurvival, ParseError> {
-    let bad = || ParseError::new(format!("{text:?} is not of the form location=1,node=1"));
-    let mut survive = RequiredSurvival::default();
+    let survive = parse_survive_with_disks(text)?;
+    match survive.disks {
+        None => Ok(survive.losses.unwrap_or_default()),
+        Some(_) => Err(ParseError::new(
+            "disks cannot be named here; use `qsfs volume set NAME --survive disk=N` afterwards"
+                .to_owned(),
+        )),
+    }
+}
+
+pub(crate) fn parse_survive_with_disks(text: &str) -> Result<SurviveOption, ParseError> {
+    let bad = || {
+        ParseError::new(format!(
+            "{text:?} is not of the form location=1,node=1,disk=2"
+        ))
+    };
+    let mut survive = SurviveOption::default();
     for part in text.split(',') {
         let (what, count) = part.split_once('=').ok_or_else(bad)?;
         let count: u32 = count.trim().parse().map_err(|_| bad())?;
         match what.trim() {
-            "location" | "locations" => survive.locations = count,
-            "node" | "nodes" => survive.nodes = count,
+            "location" | "locations" => survive.losses.get_or_insert_default().locations = count,
+            "node" | "nodes" => survive.losses.get_or_insert_default().nodes = count,
+            "disk" | "disks" => survive.disks = Some(count),
             _ => return Err(bad()),
         }
     }
@@ -298,22 +318,12 @@ async fn create_and_report(
         .kit
         .clone()
         .unwrap_or_else(|| PathBuf::from(format!("{}.kit", arguments.name)));
-    let request = PolicyRequest {
-        geometry: arguments.policy,
-        survive: arguments.survive,
-        locations: &arguments.locations,
-    };
-    let placed = request.for_new_volume(connection).await?;
-    let policy = placed.as_ref().map(|placed| placed.policy);
     let new = NewVolume {
         name: arguments.name.clone(),
-        geometry: policy.map(|policy| policy.geometry).or(arguments.policy),
-        survive: policy
-            .map(|policy| RequiredSurvival {
-                locations: policy.survive_locations,
-                nodes: policy.survive_nodes,
-            })
-            .or(arguments.survive),
+        geometry: arguments.policy,
+        survive: arguments
+            .survive
+            .map(|survive| survive.losses.unwrap_or_default()),
         settings: arguments
             .settings
             .change()
@@ -321,14 +331,13 @@ async fn create_and_report(
         kit: kit.clone(),
         keep_copy: true,
     };
-    let volume = create(connection, new).await?;
-    // The kit must be named even if this fails.
-    let located = match placed {
-        Some(placed) => connection.apply(placed.mutation(volume.id)).await,
-        None => Ok(()),
-    };
+    let disks = arguments.survive.and_then(|survive| survive.disks);
+    let volume =
+        qsfs_admin::volume::create_with(connection, new, (disks, &arguments.locations), notice)
+            .await?;
+    warn_of_push_interval(&volume.name, &volume.settings);
     warn_of_fsync(connection, &arguments.settings).await;
-    let summary = describe_policy(connection, &volume).await;
+    let summary = describe_policy(connection, &volume, None).await;
     print(&format!(
         "volume {} created: {}\n\
          recovery kit: {}\n\
@@ -340,7 +349,6 @@ async fn create_and_report(
         kit.canonicalize().unwrap_or(kit).display()
     ))?;
     let others = async {
-        located?;
         let change = arguments.settings.change();
         change.set_others(connection, volume.id).await?;
         storage_limit::set(connection, volume.id, arguments.settings.storage_limit).await?;
@@ -355,14 +363,29 @@ async fn create_and_report(
         .context("not all options were set; repeat them with `qsfs volume set`")
 }
 
-/// Says what the policy of a volume survives, and in a further line where the volume stays.
+/// Says what the policy of a volume survives. Further lines say where the volume stays, and whether the data is weaker
+/// than that: it survives the loss of `stored_disks` disks.
 async fn describe_policy(
     connection: &ClusterConnection,
     volume: &Volume,
+    stored_disks: Option<u32>,
 ) -> anyhow::Result<String> {
     let backends = policy::sized_backends(connection).await?;
     let locations = connection.client().locations(volume.id).await?;
-    let summary = policy_summary(&volume.policy, &locations.select(&backends));
+    let policy = connection.client().policy_of(volume).await?;
+    let own = locations.select(&backends);
+    let mut summary = policy_summary(&policy, &own);
+    if let Some(disks) =
+        stored_disks.filter(|disks| *disks < DiskShares::of(policy, &own).losable_disks())
+    {
+        let survived = match disks {
+            0 => "no disk".to_owned(),
+            _ => format!("only {}", qsfs_proto::units::counted(disks.into(), "disk")),
+        };
+        summary += &format!(
+            "\nat present, some data survives the loss of {survived}; it is spread when all disks are up and have room"
+        );
+    }
     Ok(
         match locations_line(&volume.policy, &locations, &backends) {
             Some(line) => format!("{summary}\n{line}; --locations changes that"),
@@ -449,6 +472,7 @@ async fn info(connection: &ClusterConnection, name: &VolumeName, json: bool) -> 
     if json {
         let mut shown = to_json(&volume);
         shown["names_bytes"] = names_bytes.into();
+        shown["survive_disks"] = connection.client().required_disks(volume.id).await?.into();
         shown["retention"] = json!(retention);
         shown["locations"] = json!(connection.client().locations(volume.id).await?.names);
         shown["storage"] = storage.map(storage_limit::to_json).into();
@@ -456,6 +480,9 @@ async fn info(connection: &ClusterConnection, name: &VolumeName, json: bool) -> 
         shown["settings"]["offsite_within_ms"] = within_ms.into();
         return print_json("volume", &shown);
     }
+    let volumes = connection.client().status().await?.volumes;
+    let stored = volumes.iter().find(|one| one.name == volume.name.as_str());
+    let stored_disks = stored.map(|stored| stored.loss_budget.backends);
     let settings = &volume.settings;
     let writer = volume.lease.as_ref().map_or("none".to_owned(), |lease| {
         format!(
@@ -470,7 +497,7 @@ async fn info(connection: &ClusterConnection, name: &VolumeName, json: bool) -> 
          push interval {}, datafile size {}, quota {}, fsync {fsync}\noffsite within {within}\n{}\n{}",
         volume.name,
         volume.id,
-        describe_policy(connection, &volume).await?,
+        describe_policy(connection, &volume, stored_disks).await?,
         volume.epoch,
         volume.head.datafile,
         volume.head.recover_from,
@@ -540,7 +567,7 @@ async fn set_policy(
     }
     let policy = placed.policy;
     check_space_at(connection, volume, policy, &placed.locations).await?;
-    policy::check_storage_limit(connection, volume, policy, new_storage_limit).await?;
+    policy::check_storage_limit(connection, volume, *policy, new_storage_limit).await?;
     let plan = policy_plan(connection, volume, &policy, &placed.locations).await?;
     if change.apply {
         connection.apply(placed.mutation(volume.id)).await?;

@@ -88,11 +88,12 @@ pub(crate) async fn prepare(
     } else if needs_metad {
         for volume in client.volumes().await? {
             let locations = client.locations(volume.id).await?;
+            let policy = client.policy_of(&volume).await?;
             let warning = super::survival::warning(
                 change,
                 &planned.config,
                 &planned.known,
-                (&volume, &locations),
+                (&volume.name, policy, &locations),
             );
             planned.text += &warning.unwrap_or_default();
         }

@@ -2,18 +2,18 @@
 
 use super::AgentChange;
 use crate::config::AgentConfig;
-use qsfs_proto::api::{Backend, Intent, Volume};
+use qsfs_proto::api::{Backend, Intent};
 use qsfs_proto::internal::VolumeLocations;
 use qsfs_proto::units;
-use qsfs_zstor::id::BackendId;
-use qsfs_zstor::internal::{DiskShares, SizedBackend};
+use qsfs_zstor::id::{BackendId, VolumeName};
+use qsfs_zstor::internal::{DiskShares, SizedBackend, VolumePolicy};
 
 /// Returns a line, after a line break, if new data of the volume would survive the loss of fewer disks.
 pub(super) fn warning(
     change: &AgentChange,
     config: &AgentConfig,
     known: &[Backend],
-    (Volume { name, policy, .. }, locations): (&Volume, &VolumeLocations),
+    (name, policy, locations): (&VolumeName, VolumePolicy, &VolumeLocations),
 ) -> Option<String> {
     let (replaced, capacity_bytes) = match *change {
         AgentChange::Attach {

@@ -24,7 +24,7 @@ use qsfs_proto::internal::{VolumeLocations, expected_shares};
 use qsfs_zdb::client::{ClientConfig, ClientError, ClientTls, Password, Traffic, ZdbClient};
 use qsfs_zdb::internal::WantedBytes;
 use qsfs_zstor::id::{BackendId, LocationName, Stream, VolumeId};
-use qsfs_zstor::internal::{DiskShares, SizedBackend};
+use qsfs_zstor::internal::{DiskShares, SizedBackend, VolumePolicy};
 use qsfs_zstor::placement::{Candidate, Site, capacity_per_shard, narrowed_geometry};
 use qsfs_zstor::policy::{Geometry, Policy};
 use std::collections::{BTreeMap, BTreeSet};
@@ -348,6 +348,8 @@ pub struct Backends {
     volume: Option<VolumeId>,
     /// New shards go only to these locations, and only their space counts.
     locations: Mutex<VolumeLocations>,
+    /// The number of disks that the volume must be able to lose.
+    required_disks: Mutex<u32>,
     /// The location of this client, if the user has named it.
     named_home: Option<LocationName>,
     limited: Mutex<LimitedSpace>,
@@ -381,6 +383,7 @@ impl Backends {
             resting: Mutex::default(),
             volume: None,
             locations: Mutex::default(),
+            required_disks: Mutex::new(1),
             named_home: None,
             limited: Mutex::default(),
             failed: Mutex::default(),
@@ -412,9 +415,10 @@ impl Backends {
         // Placement works without these facts, so a failure is ignored. A new leader has no facts yet; then the facts
         // from the old leader remain in use.
         let asked = Instant::now();
-        let (facts, (), locations) = tokio::join!(
+        let (facts, (), (), locations) = tokio::join!(
             self.cluster.backend_facts(),
             self.refresh_storage_limit(),
+            self.refresh_required_disks(),
             self.read_locations(&listed)
         );
         // A new location must not become known before the client knows whether the volume may use it.
@@ -466,6 +470,20 @@ impl Backends {
             }
             _ => Ok(VolumeLocations::default()),
         }
+    }
+
+    /// After a failure, the former number stays in use. metad places most stripes, and judges all of them.
+    async fn refresh_required_disks(&self) {
+        if let Some(volume) = self.volume
+            && let Ok(disks) = self.cluster.required_disks(volume).await
+        {
+            *self.required_disks.lock() = disks;
+        }
+    }
+
+    /// Completes the policy of the volume with the number of disks that it must be able to lose.
+    pub(crate) fn with_disks(&self, policy: &Policy) -> VolumePolicy {
+        policy.with_disks(*self.required_disks.lock())
     }
 
     /// The locations at which the volume stays.
@@ -904,16 +922,28 @@ impl Backends {
 
     /// Returns what the disks give this policy once all pending deletions are done.
     pub(crate) fn shares(&self, policy: &Policy) -> DiskShares {
-        let deleting = self.deleting.read();
+        self.shares_after(policy, &self.deleting.read().bytes)
+    }
+
+    /// Returns what the disks give this policy if the bytes in `freed` are freed on the backends.
+    pub(crate) fn shares_after(
+        &self,
+        policy: &Policy,
+        freed: &BTreeMap<BackendId, u64>,
+    ) -> DiskShares {
         let free_space = self.free_space.read();
         let known = self.known.read();
-        expected_shares(policy, &Vec::from_iter(self.own(&known)), |backend| {
-            let freed = deleting.bytes.get(&backend.id).copied().unwrap_or(0);
-            backend.sized(
-                self.disk_of(backend.id),
-                room_bytes(&free_space, backend, freed, Stream::Data),
-            )
-        })
+        expected_shares(
+            self.with_disks(policy),
+            &Vec::from_iter(self.own(&known)),
+            |backend| {
+                let freed = freed.get(&backend.id).copied().unwrap_or(0);
+                backend.sized(
+                    self.disk_of(backend.id),
+                    room_bytes(&free_space, backend, freed, Stream::Data),
+                )
+            },
+        )
     }
 
     /// Estimates the room for data that stopgaps take, and give back when it is needed. The shards that they replace
@@ -930,7 +960,9 @@ impl Backends {
             .sum();
         let others = Vec::from_iter(others.iter().map(|one| one.sized(self.disk_of(one.id), 0)));
         // A rebuild that restores the policy is no stopgap.
-        match replaced_bytes > 0 && DiskShares::of(policy, &others).total_bytes() == 0 {
+        match replaced_bytes > 0
+            && DiskShares::of(self.with_disks(policy), &others).total_bytes() == 0
+        {
             true => replaced_bytes / policy.geometry.total() as u64 * policy.geometry.data() as u64,
             false => 0,
         }

@@ -114,6 +114,12 @@ pub trait Cluster: Send + Sync + 'static {
         Ok(VolumeLocations::default())
     }
 
+    /// Reads how many disks a volume must be able to lose.
+    #[doc(hidden)]
+    async fn required_disks(&self, _volume: VolumeId) -> Result<u32, MetadError> {
+        Ok(1)
+    }
+
     /// Reads these access rules of a volume. A rule that was not set is empty.
     #[doc(hidden)]
     async fn access_rules(
@@ -296,6 +302,10 @@ impl Cluster for MetadClient {
 
     async fn locations(&self, volume: VolumeId) -> Result<VolumeLocations, MetadError> {
         Self::locations(self, volume).await
+    }
+
+    async fn required_disks(&self, volume: VolumeId) -> Result<u32, MetadError> {
+        Self::required_disks(self, volume).await
     }
 
     async fn storage_limit(&self, volume: VolumeId) -> Result<Option<VolumeStorage>, MetadError> {

@@ -8,7 +8,7 @@ pub use crate::node_dir::{
     METAD_DATA_DIR, METAD_PORT, follow_was_interrupted, has_systemd,
 };
 pub use crate::policy::locations::{
-    PlacedPolicy, PolicyRequest, backends_of_new_volume, locations_line,
+    PlacedPolicy, PolicyRequest, SurviveOption, backends_of_new_volume, locations_line,
 };
 pub use crate::policy::plan::{policy_plan, policy_summary, room_without, shortage_after_resize};
 pub use crate::policy::space::check_space_at;

@@ -11,11 +11,12 @@ use crate::connection::ClusterConnection;
 use qsfs_proto::ErrorKind;
 use qsfs_proto::api::{Intent, Verdict};
 use qsfs_proto::internal::VolumeLocations;
-use qsfs_zstor::internal::{SizedBackend, advised_policy, check_placeable};
+use qsfs_zstor::internal::{SizedBackend, advised_policy_for_disks, check_placeable};
 use qsfs_zstor::placement::{
     Candidate, RequiredSurvival, UnmetPolicy, safest_policy, smallest_policy,
 };
 use qsfs_zstor::policy::{Geometry, Policy};
+use std::collections::BTreeSet;
 
 /// The best policy that the backends allow now.
 #[non_exhaustive]
@@ -37,34 +38,42 @@ pub async fn choose(
     survive: Option<RequiredSurvival>,
 ) -> anyhow::Result<ChosenPolicy> {
     let all = in_service(connection).await?;
-    let anywhere = choose_at(&all, &VolumeLocations::default(), geometry, survive)?;
+    let anywhere = choose_at(&all, &VolumeLocations::default(), geometry, (survive, 1))?;
     if anywhere.policy.survive_locations > 0 {
         return Ok(anywhere);
     }
     let main = connection.client().homes().await?.main;
-    Ok(choose_at(&all, &VolumeLocations::of(&main), geometry, survive).unwrap_or(anywhere))
+    Ok(choose_at(&all, &VolumeLocations::of(&main), geometry, (survive, 1)).unwrap_or(anywhere))
 }
 
-/// Like [`choose`], for those of `all` backends that are at these locations.
+/// Like [`choose`], for those of `all` backends that are at these locations, of which so many `disks` may be lost.
 fn choose_at(
     all: &[(Verdict, SizedBackend)],
     locations: &VolumeLocations,
     geometry: Option<Geometry>,
-    survive: Option<RequiredSurvival>,
+    (survive, disks): (Option<RequiredSurvival>, u32),
 ) -> Result<ChosenPolicy, CommandError> {
     let choose_with = |counts: fn(Verdict) -> bool| {
         let backends = locations.select(&with_verdict(all, counts));
+        let present = BTreeSet::from_iter(backends.iter().map(|one| one.disk)).len();
+        if disks > 1 && present <= disks as usize {
+            return Err(UnmetPolicy::Survival(format!(
+                "--survive disk={disks} needs more than {disks} disks, and the volume would have {present}"
+            )));
+        }
         let candidates = Vec::from_iter(backends.iter().cloned().map(Candidate::from));
         let policy = match (geometry, survive) {
             (Some(geometry), None) => safest_policy(geometry, &candidates)?,
             (Some(geometry), Some(survive)) => survive.with(geometry),
-            (None, survive) => match advised_policy(survive.unwrap_or_default(), 1, &backends) {
-                Some(policy) => policy,
-                // This says what is missing.
-                None => smallest_policy(survive.unwrap_or_default(), &candidates)?,
-            },
+            (None, survive) => {
+                match advised_policy_for_disks((survive.unwrap_or_default(), disks), 1, &backends) {
+                    Some(policy) => policy,
+                    // This says what is missing.
+                    None => smallest_policy(survive.unwrap_or_default(), &candidates)?,
+                }
+            }
         };
-        check_placeable(&policy, &backends).map(|()| policy)
+        check_placeable(policy.with_disks(disks), &backends).map(|()| policy)
     };
     let policy = choose_with(|verdict| verdict != Verdict::Lost).map_err(|missing| {
         let hint = match missing {

@@ -1,12 +1,13 @@
 //! Creates a volume with its key and recovery kit, and changes the settings of a volume.
 
 use crate::connection::{self, ClusterConnection};
+use crate::policy::locations::PolicyRequest;
 use crate::{endpoints, policy, saved_kit};
 use anyhow::{Context as _, bail};
 use qsfs_proto::api::{Applied, FsyncMode, MetadError, Mutation, Volume, VolumeSettings};
 use qsfs_proto::clock::millis;
 use qsfs_volume::kit::{RecoveryKit, create_kit};
-use qsfs_zstor::id::{KeyId, VolumeId, VolumeName};
+use qsfs_zstor::id::{KeyId, LocationName, VolumeId, VolumeName};
 use qsfs_zstor::key::VolumeKey;
 use qsfs_zstor::placement::RequiredSurvival;
 use qsfs_zstor::policy::Geometry;
@@ -81,13 +82,37 @@ pub async fn create(
     new: NewVolume,
     warn: impl Fn(&str),
 ) -> anyhow::Result<Volume> {
+    create_with(connection, new, (None, &[]), warn).await
+}
+
+/// Like [`create`], for a volume that must be able to lose so many `disks`, and stays at these `locations`.
+#[doc(hidden)]
+pub async fn create_with(
+    connection: &ClusterConnection,
+    new: NewVolume,
+    (disks, locations): (Option<u32>, &[LocationName]),
+    warn: impl Fn(&str),
+) -> anyhow::Result<Volume> {
     if new.kit.exists() {
         bail!(
             "{} already exists; give another file with --kit",
             new.kit.display()
         );
     }
-    let policy = policy::choose_and_warn(connection, new.geometry, new.survive, &warn).await?;
+    let request = PolicyRequest {
+        geometry: new.geometry,
+        survive: new.survive,
+        disks,
+        locations,
+    };
+    let placed = request.for_new_volume(connection).await?;
+    let policy = match &placed {
+        Some(placed) => *placed.policy,
+        None => policy::choose_and_warn(connection, new.geometry, new.survive, &warn).await?,
+    };
+    if let Some(warning) = placed.as_ref().and_then(|placed| placed.warning.as_ref()) {
+        warn(&format!("warning: {warning}"));
+    }
     let key_id = KeyId::random(&mut os_rng());
     let created = connection
         .client()
@@ -102,7 +127,14 @@ pub async fn create(
     let Applied::Volume(volume) = created else {
         bail!("unexpected answer from metad");
     };
-    let written = write_kit(connection, &volume, &new.kit, new.keep_copy, &warn).await;
+    // Nothing can be written before the kit exists, so no data is stored with only a part of the policy.
+    let mut written = match placed {
+        Some(placed) => connection.apply(placed.mutation(volume.id)).await,
+        None => Ok(()),
+    };
+    if written.is_ok() {
+        written = write_kit(connection, &volume, &new.kit, new.keep_copy, &warn).await;
+    }
     if let Err(error) = written {
         let volume = volume.id;
         let undone = connection.apply(Mutation::DeleteVolume { volume }).await;

@@ -7,7 +7,7 @@ use super::{checks, disks, kits, questions};
 use crate::frontend::Frontend;
 use anyhow::{Context as _, bail, ensure};
 use qsfs_admin::connection::ClusterConnection;
-use qsfs_admin::internal::ClusterChoice;
+use qsfs_admin::internal::{ClusterChoice, SurviveOption};
 use qsfs_admin::volume::NewVolume;
 use qsfs_metad::BootstrapOptions;
 use qsfs_proto::ErrorKind;
@@ -33,6 +33,7 @@ pub async fn init(
     let decided = choose_volume(&mut setup, &request)
         .await
         .and_then(|()| decide(&mut setup, &request))
+        .and_then(|()| check_survive(&setup, &request))
         .and_then(|()| read_new_kit(&mut setup, &request));
     let new_kit = match decided {
         Ok(new_kit) => new_kit,
@@ -51,7 +52,8 @@ pub async fn init(
         let kit = match setup.machine.volume().id {
             Some(id) => find_kit(setup, &admin, id, new_kit.clone()).await,
             None => {
-                let kit = find_or_create_volume(setup, &admin).await?;
+                let kit = find_or_create_volume(setup, &admin, request.survive.unwrap_or_default())
+                    .await?;
                 setup.machine.volume_mut().id = Some(kit.volume_id);
                 Ok(kit)
             }
@@ -168,6 +170,33 @@ pub(super) fn new_retention(setup: &mut Setup, request: &InitRequest) -> Option<
         );
     }
     None
+}
+
+/// Refuses a `--survive` that the first machine cannot meet, before anything is set up.
+fn check_survive(setup: &Setup, request: &InitRequest) -> anyhow::Result<()> {
+    let Some(survive) = request.survive else {
+        return Ok(());
+    };
+    let machine = &setup.machine;
+    if machine.volume().id.is_some() && machine.has_units {
+        setup.frontend.notice(
+            "--survive applies only to a new volume; `qsfs volume set` changes an existing one",
+        );
+    }
+    if machine.metad_exists() {
+        return Ok(());
+    }
+    ensure!(
+        survive.losses.unwrap_or_default() == RequiredSurvival::default(),
+        "a cluster of one machine cannot survive the loss of a location or a node; give only --survive disk=N, and \
+         add the rest with `qsfs volume set` when more machines have joined"
+    );
+    let disks = survive.disks.unwrap_or(1);
+    ensure!(
+        disks <= 1 || machine.backends.len() > disks as usize,
+        "--survive disk={disks} needs more than {disks} disks; give each of them with --disk"
+    );
+    Ok(())
 }
 
 /// Reads `--kit` on a machine that has its volume, as after a rotation of the key at another home.
@@ -324,6 +353,7 @@ async fn find_kit(
 async fn find_or_create_volume(
     setup: &Setup,
     admin: &ClusterConnection,
+    survive: SurviveOption,
 ) -> anyhow::Result<RecoveryKit> {
     let own = setup.machine.volume();
     let name = own.name.clone().context("there is no volume")?;
@@ -361,12 +391,15 @@ async fn find_or_create_volume(
     let new = NewVolume {
         name,
         geometry: None,
-        survive: has_homes.then_some(location),
+        survive: survive.losses.or(has_homes.then_some(location)),
         settings: VolumeSettings::default(),
         kit: path.clone(),
         keep_copy: true,
     };
-    qsfs_admin::volume::create(admin, new, |text| setup.frontend.notice(text)).await?;
+    qsfs_admin::volume::create_with(admin, new, (survive.disks, &[]), |text| {
+        setup.frontend.notice(text)
+    })
+    .await?;
     if !is_first {
         let name = setup.machine.volume_name();
         setup

@@ -32,6 +32,8 @@ pub struct InitRequest {
     pub kit: Option<PathBuf>,
     /// How long the cluster keeps earlier states.
     pub retain: Option<Duration>,
+    /// The losses that a new volume must survive.
+    pub survive: Option<qsfs_admin::internal::SurviveOption>,
     /// The signatures of a new cluster.
     pub signatures: Signatures,
 }

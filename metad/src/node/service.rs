@@ -463,10 +463,11 @@ impl MetadService for Service {
     ) -> Result<PlacementAnswer, CallError> {
         let volume = self.require_volume(volume)?;
         let locations = self.locations(volume.id)?;
+        let policy = self.read(|state| state.policy_of(&volume))?;
         let place_on = |candidates: Result<Vec<SizedBackend>, KvError>| {
             let candidates = candidates.map_err(|error| unreadable_state(&error))?;
             Ok::<_, CallError>(locations.place_with_parity_elsewhere(
-                &volume.policy,
+                policy,
                 shard_bytes,
                 &candidates,
             ))
@@ -638,6 +639,10 @@ impl MetadService for Service {
             Some(volume) => state.locations_of(&volume, &state.sites()?),
             None => Ok(VolumeLocations::default()),
         })
+    }
+
+    fn required_disks(&self, volume: VolumeId) -> Result<u32, CallError> {
+        Ok(self.read(|state| state.named_disks(volume))?.unwrap_or(1))
     }
 
     fn lost_records(

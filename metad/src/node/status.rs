@@ -59,6 +59,7 @@ pub(crate) use kits::KitGapAges;
 use kits::{KitAccess, VolumeKit};
 use layout::Layout;
 use margin::FailureDomains;
+use qsfs_metad_state::internal::RequiredDisks;
 use qsfs_proto::api::Drills;
 use qsfs_proto::api::{Absence, RepairControls, Role};
 use qsfs_proto::api::{Backend, BackendFacts, Intent, Member, Verdict, Volume};
@@ -133,6 +134,7 @@ struct StateView {
     backends: Vec<(Backend, BackendLoad)>,
     sites: SiteMap,
     largest_volume: Option<Volume>,
+    required_disks: RequiredDisks,
     /// The volumes whose tails a backend holds.
     tails: BTreeMap<BackendId, Vec<Volume>>,
     segments: BTreeMap<qsfs_zstor::id::VolumeId, Vec<TailSegment>>,
@@ -260,10 +262,14 @@ pub(super) async fn gather(
     let rows = state.members.iter().chain(&state.copies);
     view.findings
         .extend(divergence::among(rows, consensus, network));
-    let capacity = ClusterCapacity::new(&state.sites, &state.backends, &view.facts);
+    let capacity = ClusterCapacity::new(
+        (&state.sites, &state.required_disks),
+        &state.backends,
+        &view.facts,
+    );
     let largest = state.largest_volume.as_ref();
-    let room_bytes = largest
-        .and_then(|volume| capacity.room_for_shards(&volume.policy, &view.locations_of(volume)));
+    let room_bytes =
+        largest.and_then(|volume| capacity.room_for_shards(volume, &view.locations_of(volume)));
     let full_in_s =
         room_bytes.and_then(|room| usage.full_in_s(capacity.stored_bytes, room, wall_ms));
     Ok(assemble(
@@ -351,6 +357,7 @@ fn state_view(state: &State<&Rows>, now_ms: u64) -> Result<StateView, KvError> {
         backends,
         sites: state.sites()?,
         largest_volume: largest_volume(state)?,
+        required_disks: state.required_disks()?,
         tails: state.tails_by_backend()?,
         segments,
         stranded,
@@ -560,7 +567,7 @@ fn assemble(
         .volumes
         .iter()
         .map(|(volume, totals, drills)| {
-            let mut inputs = volume_inputs(volume, totals, drills, (view, &state.sites), now_ms);
+            let mut inputs = volume_inputs(volume, totals, drills, (view, state), now_ms);
             if let Some(reason) = fence_of_writer(volume, view, &state.fenced) {
                 inputs.push_blocked = reason;
             }
@@ -778,7 +785,7 @@ fn volume_inputs(
     volume: &Volume,
     totals: &VolumeTotals,
     drills: &Drills,
-    (view, sites): (&LeaderView, &SiteMap),
+    (view, state): (&LeaderView, &StateView),
     now_ms: u64,
 ) -> VolumeInputs {
     let health = view.health.get(&volume.id).cloned().unwrap_or_default();
@@ -798,8 +805,8 @@ fn volume_inputs(
         locations: volume.policy.survive_locations,
         nodes: volume.policy.survive_nodes,
         backends: DiskShares::of(
-            &volume.policy,
-            &view.locations_of(volume).select(&sites.in_service()),
+            state.required_disks.policy_of(volume),
+            &view.locations_of(volume).select(&state.sites.in_service()),
         )
         .losable_disks(),
     };
@@ -822,6 +829,7 @@ fn volume_inputs(
             below_policy: health.below_policy,
             unreadable: health.unreadable + health.undecryptable(),
             undecryptable: health.undecryptable(),
+            journals_without_extra_parity: health.journals_without_extra_parity(),
             to_reencode: health.to_reencode,
             bytes: totals.bytes,
             at_risk_bytes: said.at_risk_bytes,

@@ -14,4 +14,5 @@ pub use crate::state::authority::NewAuthority;
 pub use crate::state::choices::{Choice, ChoiceDigest, VolumeChoice, duration_argument};
 pub use crate::state::forks::Fork;
 pub use crate::state::lost_changes::{ChoiceMerge, CommonState, LostChange, LostChanges};
+pub use crate::state::required_disks::RequiredDisks;
 pub use crate::state::volume_rows::VolumeRows;

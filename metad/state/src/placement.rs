@@ -7,7 +7,8 @@ use qsfs_types::internal::VolumeLocations;
 use qsfs_types::status::LossBudget;
 use qsfs_zstor::id::{BackendId, LocationName, VolumeName};
 use qsfs_zstor::internal::{
-    DiskShares, SizedBackend, advised_policy, check_placeable, put_data_at_home,
+    DiskShares, SizedBackend, VolumePolicy, advised_policy_for_disks, check_placeable,
+    put_data_at_home,
 };
 use qsfs_zstor::piece::PIECE_HEADER_BYTES;
 use qsfs_zstor::placement::{
@@ -81,19 +82,23 @@ impl SiteMap {
         own
     }
 
-    /// Like [`Self::check_can_leave`], for one volume that stays at these locations.
+    /// Like [`Self::check_can_leave`], for one volume that must be able to lose so many disks, and stays at these
+    /// locations.
     #[doc(hidden)]
     pub fn check_volume_can_spare(
         &self,
         leaving: BackendId,
-        volume: &Volume,
+        (volume, survive_disks): (&Volume, u32),
         locations: &VolumeLocations,
     ) -> Result<(), BackendNeeded> {
         let own = self.within(locations);
         if own.backend(leaving).is_none() {
             return Ok(());
         }
-        let checked = own.check_can_leave(leaving, std::slice::from_ref(volume));
+        let checked = own.check_policies_can_spare(
+            leaving,
+            &[(&volume.name, volume.policy.with_disks(survive_disks))],
+        );
         checked.map_err(|mut needed| {
             if own.in_service().len() < self.in_service().len() {
                 needed.or_else += &format!(
@@ -112,6 +117,17 @@ impl SiteMap {
         leaving: BackendId,
         volumes: &[Volume],
     ) -> Result<(), BackendNeeded> {
+        let policies = volumes
+            .iter()
+            .map(|one| (&one.name, one.policy.with_disks(1)));
+        self.check_policies_can_spare(leaving, &Vec::from_iter(policies))
+    }
+
+    fn check_policies_can_spare(
+        &self,
+        leaving: BackendId,
+        volumes: &[(&VolumeName, VolumePolicy)],
+    ) -> Result<(), BackendNeeded> {
         let all = self.in_service();
         let mut left = Vec::from_iter(all.iter().filter(|one| one.backend != leaving).cloned());
         // The backends of a single disk count as separate again.
@@ -119,9 +135,9 @@ impl SiteMap {
             left.iter_mut().for_each(|one| one.disk = one.backend);
         }
         let others = Vec::from_iter(self.backends().filter(|one| one.id != leaving).cloned());
-        for Volume { name, policy, .. } in volumes
+        for (name, policy) in volumes
             .iter()
-            .filter(|one| check_placeable(&one.policy, &all).is_ok())
+            .filter(|(_, policy)| check_placeable(policy, &all).is_ok())
         {
             // A volume that has a disk for each shard must not silently survive fewer lost disks afterwards.
             let is_spread = DiskShares::of(policy, &all).highest_limit() == 1;
@@ -131,7 +147,8 @@ impl SiteMap {
                 Ok(())
             };
             if let Err(missing) = spread.and_then(|()| check_placeable(policy, &left)) {
-                let other = advised_policy(possible_survival(policy, &left), 1, &left);
+                let survive = (possible_survival(policy, &left), policy.survive_disks);
+                let other = advised_policy_for_disks(survive, 1, &left);
                 let or_else = other.map(|other| {
                     format!(
                         ", or see the plan of `qsfs volume set {name} {}`",
@@ -140,7 +157,7 @@ impl SiteMap {
                 });
                 return Err(BackendNeeded {
                     backend: leaving,
-                    volume: name.clone(),
+                    volume: (*name).clone(),
                     missing,
                     or_else: or_else.unwrap_or_default(),
                 });
@@ -236,6 +253,11 @@ pub fn budget(survival: Option<Survival>) -> LossBudget {
 /// Whether a record with this `survival` meets the policy.
 pub fn holds(policy: &Policy, survival: Option<Survival>) -> bool {
     survival.is_some_and(|survival| placement::meets_policy(policy, &survival))
+}
+
+/// Like [`holds`], with the number of disks that the owner has demanded.
+pub(crate) fn meets(policy: &VolumePolicy, survival: Option<Survival>) -> bool {
+    survival.is_some_and(|survival| policy.is_met_by(&survival))
 }
 
 /// The number of shards of a record on each of its backends, by backend id.

@@ -48,6 +48,7 @@ mod recovering;
 pub mod recovery;
 pub mod removed_volumes;
 mod repair_controls;
+pub(crate) mod required_disks;
 pub mod retention;
 pub mod row;
 pub mod sessions;
@@ -535,6 +536,12 @@ fn mutate<K: Kv>(
             policy,
             locations,
         } => locations::set(state, *volume, *policy, locations),
+        Mutation::SetPolicyWithDisks {
+            volume,
+            policy,
+            disks,
+            locations,
+        } => required_disks::set(state, *volume, policy.with_disks(*disks), locations),
         Mutation::SetTailLog { volume, log } => tails::set_log(state, *volume, log),
         Mutation::SetOffsiteWithin { volume, within_ms } => {
             offsite::set(state, *volume, *within_ms, now_ms)

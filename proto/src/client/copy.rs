@@ -60,6 +60,7 @@ pub(super) const fn may_answer(query: &Query) -> bool {
             | Query::ListStateRecords { .. }
             | Query::StorageLimits { .. }
             | Query::Locations { .. }
+            | Query::RequiredDisks(_)
             | Query::Homes
     )
 }

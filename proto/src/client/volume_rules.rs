@@ -1,11 +1,12 @@
-//! Reads of access rules, storage limits, locations and `--offsite-within`. Metadata nodes of a version without them
-//! refuse these reads as invalid, which means that the defaults apply.
+//! Reads of access rules, storage limits, locations, required disks and `--offsite-within`. Metadata nodes of a version
+//! without them refuse these reads as invalid, which means that the defaults apply.
 
 use super::{MetadClient, wrong_answer};
-use crate::api::{MetadError, Secret};
+use crate::api::{MetadError, Secret, Volume};
 use crate::internal::{OFFSITE_WITHIN_MS, OffsiteStatus, VolumeLocations, VolumeStorage};
 use crate::query::{Answer, Query};
 use qsfs_zstor::id::VolumeId;
+use qsfs_zstor::internal::VolumePolicy;
 
 impl MetadClient {
     /// Reads these access rules of a volume. A rule that was not set is empty.
@@ -47,6 +48,24 @@ impl MetadClient {
             Err(MetadError::Invalid(_)) => Ok(VolumeLocations::default()),
             Err(error) => Err(error),
         }
+    }
+
+    /// Reads how many disks a volume must be able to lose.
+    #[doc(hidden)]
+    pub async fn required_disks(&self, volume: VolumeId) -> Result<u32, MetadError> {
+        match self.ask(Query::RequiredDisks(volume)).await {
+            Ok(Answer::RequiredDisks(disks)) => Ok(disks),
+            Ok(_) => Err(wrong_answer()),
+            Err(MetadError::Invalid(_)) => Ok(1),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Completes the policy of a volume with its [`Self::required_disks`].
+    #[doc(hidden)]
+    pub async fn policy_of(&self, volume: &Volume) -> Result<VolumePolicy, MetadError> {
+        let disks = self.required_disks(volume.id).await?;
+        Ok(volume.policy.with_disks(disks))
     }
 
     /// Reads the storage limit of one volume, or of all volumes. Volumes without a limit are left out.

@@ -73,6 +73,7 @@ impl GrpcService {
             }
             Query::Offsite { volume } => Answer::Offsite(service.offsite(volume)?),
             Query::Locations { volume } => Answer::Locations(service.locations(volume)?),
+            Query::RequiredDisks(volume) => Answer::RequiredDisks(service.required_disks(volume)?),
             Query::LostRecords { volume, first } => {
                 Answer::Records(service.lost_records(volume, first)?)
             }

@@ -116,6 +116,7 @@ pub(super) fn permit_mutation(
         | Mutation::PurgeVolume { .. }
         | Mutation::RenameVolume { .. }
         | Mutation::SetPolicy { .. }
+        | Mutation::SetPolicyWithDisks { .. }
         | Mutation::SetMemberAddress { .. }
         | Mutation::SetMainLocation { .. }
         | Mutation::FenceClients { .. }
@@ -227,6 +228,7 @@ pub(super) fn permit_query(caller: &PeerIdentity, query: &Query) -> Result<(), M
         | Query::StoredStripes { volume, .. }
         | Query::Offsite { volume }
         | Query::Locations { volume }
+        | Query::RequiredDisks(volume)
         | Query::LostRecords { volume, .. }
         | Query::SetAsideTail { volume, .. }
         | Query::Retention(volume)

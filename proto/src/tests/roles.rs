@@ -185,6 +185,8 @@ table!(mutations: Mutation;
     Mutation::SetOffsiteWithin { .. } => ADMIN, Mutation::SetOffsiteWithin { volume: own(), within_ms: 0 };
     Mutation::SetLocations { .. } => ADMIN,
         Mutation::SetLocations { volume: own(), policy: volume(1).policy, locations: vec![] };
+    Mutation::SetPolicyWithDisks { .. } => ADMIN,
+        Mutation::SetPolicyWithDisks { volume: own(), policy: volume(1).policy, disks: 2, locations: vec![] };
     Mutation::SetFsync { .. } => ADMIN, Mutation::SetFsync { volume: own(), mode: Default::default() };
     Mutation::ReportMirror { forget: false, .. } => READERS,
         Mutation::ReportMirror { volume: own(), report: Default::default(), forget: false };
@@ -283,6 +285,7 @@ table!(queries: Query;
     Query::StoredStripes { .. } => DATA, Query::StoredStripes { volume: own(), datafiles: vec![] };
     Query::Offsite { .. } => DATA, Query::Offsite { volume: own() };
     Query::Locations { .. } => DATA, Query::Locations { volume: own() };
+    Query::RequiredDisks(_) => DATA, Query::RequiredDisks(own());
     Query::LostRecords { .. } => DATA, Query::LostRecords { volume: own(), first: DatafileId(0) };
     Query::OfferShard { .. } => VOLUME,
         Query::OfferShard { volume: own(), datafile: DatafileId(1), shard: 0, backend: BackendId(1) };

@@ -153,6 +153,7 @@ wire_oneof!(Mutation in mutation;
         SetTailLog = SetTailLog { volume, log },
         SetOffsiteWithin = SetOffsiteWithin { volume, within_ms },
         SetLocations = SetLocations { volume, policy, locations },
+        SetPolicyWithDisks = SetPolicyWithDisks { volume, policy, disks, locations },
         ReportContents = ReportContents { volume, datafile, salt, is_undecryptable, has_wrong_parity },
         SetFsync = SetFsync { volume, mode },
         SetHandover = SetHandover { volume, handover },
@@ -216,7 +217,7 @@ wire_oneof!(Query in query;
     }
     values {
         Volume, VolumeById, RemoveMember, TransferLeader, RenewCertificate, Report, Tail, Retention,
-        LeaseHolder, Forks, Breaks,
+        LeaseHolder, Forks, Breaks, RequiredDisks,
     }
     units {
         Volumes, Backends, BackendFacts, Agents, Status, Members, Settings, Tokens, CertificateLife,
@@ -231,6 +232,7 @@ wire_oneof!(Answer in answer;
         Members, Settings, Tokens, Certificate, CertificateLife, RemovedVolumes, FencedClients,
         Processes, Clients, WebTicket, Tail, Retention, History, Audit, LeaseHolder, HasRetention,
         Skipped, AccessRules, StorageLimits, Offsite, Homes, Forks, Locations, Breaks,
+        RequiredDisks,
     }
     units { Done }
 );

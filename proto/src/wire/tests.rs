@@ -721,6 +721,7 @@ arb_struct!(VolumeStatus {
     depends_on,
     snapshots,
     needs_locations,
+    journals_without_extra_parity,
     mirrors,
     to_reencode,
     name,
@@ -882,6 +883,9 @@ arb_enum!(Mutation:
     |r| Self::SetTailLog { volume: Arb::arb(r), log: Arb::arb(r) },
     |r| Self::SetOffsiteWithin { volume: Arb::arb(r), within_ms: Arb::arb(r) },
     |r| Self::SetLocations { volume: Arb::arb(r), policy: Arb::arb(r), locations: Arb::arb(r) },
+    |r| Self::SetPolicyWithDisks {
+        volume: Arb::arb(r), policy: Arb::arb(r), disks: Arb::arb(r), locations: Arb::arb(r)
+    },
     |r| Self::SetFsync { volume: Arb::arb(r), mode: Arb::arb(r) },
     |r| Self::SetStranded { volume: Arb::arb(r), client: Arb::arb(r), data: Arb::arb(r) },
     |r| Self::SetHandover { volume: Arb::arb(r), handover: Arb::arb(r) },
@@ -989,6 +993,7 @@ arb_enum!(Query:
     |r| Self::StoredStripes { volume: Arb::arb(r), datafiles: Arb::arb(r) },
     |r| Self::Offsite { volume: Arb::arb(r) },
     |r| Self::Locations { volume: Arb::arb(r) },
+    |r| Self::RequiredDisks(Arb::arb(r)),
     |r| Self::LostRecords { volume: Arb::arb(r), first: Arb::arb(r) },
     |r| Self::OfferShard { volume: Arb::arb(r), datafile: Arb::arb(r), shard: Arb::arb(r), backend: Arb::arb(r) },
     |r| Self::SetAsideTail { volume: Arb::arb(r), state: Arb::arb(r) },
@@ -1027,6 +1032,7 @@ arb_enum!(Answer:
     |r| Self::AccessRules(Arb::arb(r)),
     |r| Self::Offsite(Arb::arb(r)),
     |r| Self::Locations(Arb::arb(r)),
+    |r| Self::RequiredDisks(Arb::arb(r)),
     |r| Self::StorageLimits(Arb::arb(r)),
     |r| Self::Skipped(Arb::arb(r)),
     |_| Self::Done,

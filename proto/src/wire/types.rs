@@ -587,6 +587,7 @@ wire_struct!(VolumeStatus {
     depends_on,
     snapshots,
     needs_locations,
+    journals_without_extra_parity,
     mirrors,
     name,
     policy,

@@ -2,8 +2,7 @@
 
 use crate::api::{Backend, BackendFacts, Intent, Verdict};
 use qsfs_zstor::id::BackendId;
-use qsfs_zstor::internal::{DiskShares, SizedBackend};
-use qsfs_zstor::policy::Policy;
+use qsfs_zstor::internal::{DiskShares, SizedBackend, VolumePolicy};
 use serde::{Deserialize, Serialize};
 
 /// What the disks give a volume at its policy. Sizes of data are after compression and without parity.
@@ -46,10 +45,11 @@ impl BackendFacts {
 /// Returns the model that `df` and the status show. Lost backends count if their whole location is absent, or if the
 /// policy needs them, because they will return or be replaced.
 pub fn expected_shares(
-    policy: &Policy,
+    policy: impl Into<VolumePolicy>,
     backends: &[&Backend],
     sized: impl Fn(&Backend) -> SizedBackend,
 ) -> DiskShares {
+    let policy: VolumePolicy = policy.into();
     let serving = || {
         backends
             .iter()

@@ -4,7 +4,7 @@
 //! part of the volume is a further way to lose it. Such a volume therefore stays at its own locations.
 
 use qsfs_zstor::id::{BackendId, LocationName};
-use qsfs_zstor::internal::{SizedBackend, check_placeable, place};
+use qsfs_zstor::internal::{SizedBackend, VolumePolicy, check_placeable, place};
 use qsfs_zstor::placement::{Placement, Unplaceable};
 use qsfs_zstor::policy::{Geometry, Policy};
 use serde::{Deserialize, Serialize};
@@ -67,12 +67,13 @@ impl VolumeLocations {
     /// Places a stripe at these locations. Shards in `keep` stay even if they are elsewhere.
     pub fn place(
         &self,
-        policy: &Policy,
+        policy: impl Into<VolumePolicy>,
         geometry: Geometry,
         shard_bytes: u64,
         candidates: &[SizedBackend],
         keep: &[Option<BackendId>],
     ) -> Result<Placement, Unplaceable> {
+        let policy: VolumePolicy = policy.into();
         // A client may learn of a new policy before it learns that the policy has lifted the limit.
         if policy.survive_locations > 0 || candidates.iter().all(|one| self.allows(&one.location)) {
             return place(policy, geometry, shard_bytes, candidates, keep);
@@ -94,10 +95,11 @@ impl VolumeLocations {
     /// parity. The volume does not depend on them, because `k` shards stay here.
     pub fn place_with_parity_elsewhere(
         &self,
-        policy: &Policy,
+        policy: impl Into<VolumePolicy>,
         shard_bytes: u64,
         candidates: &[SizedBackend],
     ) -> Result<Placement, Unplaceable> {
+        let policy: VolumePolicy = policy.into();
         let geometry = policy.geometry;
         let placed = self.place(policy, geometry, shard_bytes, candidates, &[]);
         let own = self.select(candidates);

@@ -230,6 +230,9 @@ pub struct VolumeStatus {
     /// The locations whose loss would cost files now.
     #[serde(default)]
     pub needs_locations: Vec<String>,
+    /// Journals and checkpoints that still lack their extra parity, also those of retained states.
+    #[serde(default)]
+    pub journals_without_extra_parity: u64,
 }
 
 impl VolumeStatus {

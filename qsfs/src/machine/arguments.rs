@@ -3,7 +3,7 @@
 use crate::mount::MountArguments;
 use crate::s3::ServeArguments;
 use clap::Args;
-use qsfs_admin::internal::{MACHINE_DATA_DIR, has_systemd};
+use qsfs_admin::internal::{MACHINE_DATA_DIR, SurviveOption, has_systemd};
 use qsfs_machine::internal::{
     DiskArgument, InitRequest, JoinRequest, MachineRequest, MountMode, QuietArguments,
     ServiceOption, parse_gateway_address, parse_host, parse_option_name,
@@ -30,6 +30,9 @@ pub(crate) struct InitArguments {
     /// How long the cluster keeps earlier states, whatever clients do, such as 30d [default: off]
     #[arg(long, value_name = "DURATION", value_parser = crate::volume::parse_retain)]
     retain: Option<Duration>,
+    /// Failures that a new volume must survive, such as disk=2 [default: a disk, and a location if there are several]
+    #[arg(long, value_name = "location=N,node=N,disk=N", value_parser = crate::volume::parse_survive_with_disks)]
+    survive: Option<SurviveOption>,
     /// Signatures of all certificates; ml-dsa is quantum-safe
     #[arg(
         long,
@@ -145,6 +148,7 @@ impl From<InitArguments> for InitRequest {
             volume: given.volume,
             kit: given.kit,
             retain: given.retain,
+            survive: given.survive,
             signatures: given.signatures,
         }
     }

@@ -48,6 +48,7 @@ pub(crate) async fn run(
         volume: None,
         kit: None,
         retain: arguments.retain,
+        survive: None,
         signatures: arguments.signatures,
     };
     let volume = RecoveryKit::load(&sources.kit)

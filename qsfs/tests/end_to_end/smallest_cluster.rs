@@ -99,6 +99,66 @@ fn three_disks_push_narrower_stripes_and_keep_the_policy_of_new_volumes() {
     );
 }
 
+/// No option demanded two disks, and data that was pushed while a disk was away kept two shards on another one.
+#[test]
+fn a_volume_survives_as_many_disks_as_it_says_and_as_its_owner_demands() {
+    let Some(cluster) = dev_cluster("--locations 4 --backends 1 --policy 2+2 --lost-after 1h")
+    else {
+        return;
+    };
+    let qsfs = |words: &str| cluster.qsfs(&Vec::from_iter(words.split(' ')));
+    let set = |options: &str| qsfs(&format!("volume set dev {options} --apply"));
+    let sync = || cluster.on_mount(&["sync"], &["--timeout", "60"]);
+    set("--policy 2+2 --survive location=0 --locations all").ok();
+    push_without(&cluster, &["agent-loc4-1"]);
+    wait_for("the default to be met", || {
+        holds(sync().code == 0, "it is not")
+    });
+    assert_has(
+        &qsfs("volume info dev").ok().stdout,
+        &["loss of 2 disks", "only 1 disk"],
+    );
+
+    assert_has(&set("--survive disk=4").stderr, &["more than 4 disks"]);
+    assert_has(
+        &set("--survive disk=2").ok().stdout,
+        &["to   policy 2+2 with disk=2"],
+    );
+    cluster.wait_finding("POLICY_BELOW");
+    assert_eq!(sync().code, 15);
+    heal(&cluster, &["agent-loc4-1"], "2+2");
+    sync().ok();
+    assert_eq!(cluster.volume().unwrap().loss_budget.backends, 2);
+    assert_has(
+        &set("--policy 3+1 --survive location=0").stderr,
+        &["any 2 disks"],
+    );
+
+    // Without the demand, such data is spread too, though nothing waits for that.
+    set("--survive disk=1").ok();
+    push_without(&cluster, &["agent-loc4-1"]);
+    cluster.start_again(&["agent-loc4-1"]);
+    qsfs("metad settings --scrub-interval 5s").ok();
+    wait_for("the data to be spread", || {
+        let volume = cluster.volume()?;
+        let is_spread =
+            volume.loss_budget.backends == 2 && volume.journals_without_extra_parity == 0;
+        holds(is_spread, format!("{volume:?}"))
+    });
+    read_from_backends(&cluster);
+
+    let kit = cluster.base().join("other.kit");
+    let created = qsfs(&format!(
+        "volume create other --survive disk=2 --kit {}",
+        kit.display()
+    ));
+    assert_has(&created.ok().stdout, &["policy 2+2 with disk=2"]);
+    assert_has(
+        &qsfs("volume info other --json").ok().stdout,
+        &["\"survive_disks\": 2"],
+    );
+}
+
 #[test]
 fn the_last_disk_of_a_replicated_volume_takes_the_push() {
     for (locations, policy, agents) in [

@@ -4,7 +4,7 @@
 //! A policy requires that a stripe survives the loss of any `L` locations and of any `N` nodes. A disk takes several
 //! shards of a stripe before any of that is given up. Then the survival of nodes is relaxed one by one, and that of
 //! locations last. The loss of any one backend must always be survivable. Stripes of journals and checkpoints keep a
-//! further shard to spare where they can.
+//! further shard to spare where they can. An owner can demand more disks; see `volume_policy.rs`.
 //!
 //! Invariants: the functions are pure and deterministic, whatever the order of the candidates; a placement is at full
 //! policy whenever that is possible; each disk gets the share that the capacity model in `capacity.rs` gives it.
@@ -27,6 +27,7 @@ pub(crate) mod moves;
 pub(crate) mod names;
 pub(crate) mod order;
 mod tree;
+pub(crate) mod volume_policy;
 
 use crate::id::{BackendId, LocationName, NodeName};
 use crate::policy::{Geometry, Policy};

@@ -4,7 +4,7 @@ use super::transfer::TransferContext;
 use qsfs_proto::api::MetadError;
 use qsfs_zstor::id::DatafileId;
 use qsfs_zstor::internal::place;
-use qsfs_zstor::placement::{self, survival};
+use qsfs_zstor::placement::{Site, survival};
 use qsfs_zstor::record::{EncodingRecord, ShardState};
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -42,7 +42,12 @@ pub fn meets_policy(context: &TransferContext, record: &EncodingRecord) -> bool 
         (shard.state == ShardState::Stored)
             .then(|| context.backends.site(shard.backend))
             .flatten()
+            .map(|site| Site {
+                backend: context.backends.disk_of(site.backend),
+                ..site
+            })
     };
+    let policy = context.backends.with_disks(&context.policy());
     let sites: Vec<_> = record.shards.iter().map(site).collect();
     // Even a policy that names no location and no node must survive the loss of a disk.
     let disks = Vec::from_iter(
@@ -55,18 +60,17 @@ pub fn meets_policy(context: &TransferContext, record: &EncodingRecord) -> bool 
         disks.iter().filter(|other| *other == disk).count() <= record.geometry.parity()
     });
     is_spread
-        && survival(record.geometry, &sites)
-            .is_some_and(|survival| placement::meets_policy(&context.policy(), &survival))
+        && survival(record.geometry, &sites).is_some_and(|survival| policy.is_met_by(&survival))
 }
 
 /// Whether a datafile of full size could be placed at full policy on the backends that are up, as far as this client
 /// knows. If so, datafiles below policy are being re-silvered.
 pub fn can_meet_policy(context: &TransferContext) -> bool {
-    let policy = context.policy();
+    let policy = context.backends.with_disks(&context.policy());
     let geometry = policy.geometry;
     let shard_bytes = context.store.settings().datafile_bytes / geometry.data() as u64;
     let candidates = context.backends.candidates_anywhere(&BTreeSet::new());
     let nothing_kept = vec![None; geometry.total()];
-    place(&policy, geometry, shard_bytes, &candidates, &nothing_kept)
+    place(policy, geometry, shard_bytes, &candidates, &nothing_kept)
         .is_ok_and(|placement| placement.full_policy)
 }

@@ -483,10 +483,13 @@ impl Attempt<'_> {
         without.extend(unfit);
         let choose = |stream, without: &BTreeSet<BackendId>| {
             let candidates = route.backends.candidates_for(stream, without);
-            route
-                .backends
-                .locations()
-                .place(policy, geometry, shard_bytes, &candidates, kept)
+            route.backends.locations().place(
+                route.backends.with_disks(policy),
+                geometry,
+                shard_bytes,
+                &candidates,
+                kept,
+            )
         };
         let chosen = choose(stream, &without);
         if let Some(placement) = below_policy {

@@ -7,13 +7,22 @@ use qsfs_proto::ErrorKind;
 use qsfs_proto::api::{Mutation, Verdict, Volume};
 use qsfs_proto::internal::VolumeLocations;
 use qsfs_zstor::id::{LocationName, VolumeId};
-use qsfs_zstor::internal::SizedBackend;
+use qsfs_zstor::internal::{SizedBackend, VolumePolicy};
 use qsfs_zstor::placement::RequiredSurvival;
 use qsfs_zstor::policy::{Geometry, Policy};
 use std::collections::BTreeSet;
 
 /// The value of `--locations` that stands for all locations that have disks now.
 const ALL: &str = "all";
+
+/// The value of `--survive`.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct SurviveOption {
+    /// The locations and nodes. `None` if it names neither.
+    pub losses: Option<RequiredSurvival>,
+    /// The disks, if it names them.
+    pub disks: Option<u32>,
+}
 
 /// The options `--policy`, `--survive` and `--locations`.
 #[derive(Debug, Clone, Copy)]
@@ -22,6 +31,8 @@ pub struct PolicyRequest<'a> {
     pub geometry: Option<Geometry>,
     /// The losses to survive.
     pub survive: Option<RequiredSurvival>,
+    /// The number of disks whose loss to survive. Without it, a volume keeps its number.
+    pub disks: Option<u32>,
     /// The locations at which the volume is to stay. It is empty if the user has named none.
     pub locations: &'a [LocationName],
 }
@@ -29,29 +40,31 @@ pub struct PolicyRequest<'a> {
 /// A policy, and where it applies.
 pub struct PlacedPolicy {
     /// The policy to set.
-    pub policy: Policy,
+    pub policy: VolumePolicy,
     /// The locations at which the volume will stay.
     pub locations: VolumeLocations,
     /// A warning for the user, if a better policy would be possible with the backends that are lost.
     pub warning: Option<String>,
     /// Whether the owner has asked for these locations, so that metad must be told them.
     is_asked: bool,
+    /// Whether the number of disks changes. Older metadata nodes accept all other changes.
+    changes_disks: bool,
 }
 
 impl PlacedPolicy {
-    fn new(chosen: ChosenPolicy, locations: VolumeLocations, is_asked: bool) -> Self {
-        Self {
-            policy: chosen.policy,
-            locations,
-            warning: chosen.warning,
-            is_asked,
-        }
-    }
-
     /// The change that gives a volume this policy at these locations.
     pub fn mutation(&self, volume: VolumeId) -> Mutation {
-        let policy = self.policy;
+        let policy = *self.policy;
         match self.is_asked {
+            is_asked if self.changes_disks => Mutation::SetPolicyWithDisks {
+                volume,
+                policy,
+                disks: self.policy.survive_disks,
+                locations: match is_asked {
+                    true => self.locations.names.clone(),
+                    false => Vec::new(),
+                },
+            },
             true => Mutation::SetLocations {
                 volume,
                 policy,
@@ -65,20 +78,32 @@ impl PlacedPolicy {
 impl PolicyRequest<'_> {
     /// Whether any of the options was given.
     pub const fn is_given(&self) -> bool {
-        self.geometry.is_some() || self.survive.is_some() || !self.locations.is_empty()
+        self.geometry.is_some()
+            || self.survive.is_some()
+            || self.disks.is_some()
+            || !self.locations.is_empty()
     }
 
-    /// Chooses the policy of a new volume. Returns `None` if the user has named no locations.
+    /// Chooses the policy of a new volume. Returns `None` if the user has named no locations and at most one disk.
     pub async fn for_new_volume(
         &self,
         connection: &ClusterConnection,
     ) -> anyhow::Result<Option<PlacedPolicy>> {
-        if self.locations.is_empty() {
+        if self.locations.is_empty() && self.survive_disks() == 1 {
             return Ok(None);
         }
-        Ok(Some(
-            self.at_named_locations(&in_service(connection).await?)?,
-        ))
+        let all = in_service(connection).await?;
+        let placed = match self.locations {
+            [] => {
+                let main = connection.client().homes().await?.main;
+                self.at_first_locations(&all, VolumeLocations::of(&main))?
+            }
+            _ => self.at_named_locations(&all)?,
+        };
+        Ok(Some(PlacedPolicy {
+            changes_disks: self.survive_disks() > 1,
+            ..placed
+        }))
     }
 
     /// Chooses the next policy of a volume.
@@ -89,7 +114,78 @@ impl PolicyRequest<'_> {
     ) -> anyhow::Result<PlacedPolicy> {
         let all = in_service(connection).await?;
         let present = connection.client().locations(volume.id).await?;
-        Ok(self.change(&all, volume.policy, present)?)
+        let old = connection.client().policy_of(volume).await?;
+        let mut request = Self {
+            disks: self.disks.or(Some(old.survive_disks)),
+            ..*self
+        };
+        // A new number of disks gives up nothing else, and needs no re-encoding if the geometry can meet it.
+        if self.disks.is_some() && self.survive.is_none() {
+            request.survive = Some(RequiredSurvival {
+                locations: old.survive_locations,
+                nodes: old.survive_nodes,
+            });
+            let as_it_is = Self {
+                geometry: self.geometry.or(Some(old.geometry)),
+                ..request
+            };
+            if as_it_is.change(&all, *old, present.clone()).is_ok() {
+                request = as_it_is;
+            }
+        }
+        Ok(PlacedPolicy {
+            changes_disks: request.survive_disks() != old.survive_disks,
+            ..request.change(&all, *old, present)?
+        })
+    }
+
+    fn survive_disks(&self) -> u32 {
+        self.disks.unwrap_or(1).max(1)
+    }
+
+    fn choose_at(
+        &self,
+        all: &[(Verdict, SizedBackend)],
+        locations: &VolumeLocations,
+    ) -> Result<ChosenPolicy, CommandError> {
+        choose_at(
+            all,
+            locations,
+            self.geometry,
+            (self.survive, self.survive_disks()),
+        )
+    }
+
+    fn placed(
+        &self,
+        chosen: ChosenPolicy,
+        locations: VolumeLocations,
+        is_asked: bool,
+    ) -> PlacedPolicy {
+        PlacedPolicy {
+            policy: chosen.policy.with_disks(self.survive_disks()),
+            locations,
+            warning: chosen.warning,
+            is_asked,
+            changes_disks: false,
+        }
+    }
+
+    /// A new volume whose policy names no location begins at the main `home`, if the disks there suffice.
+    fn at_first_locations(
+        &self,
+        all: &[(Verdict, SizedBackend)],
+        home: VolumeLocations,
+    ) -> Result<PlacedPolicy, CommandError> {
+        let anywhere = VolumeLocations::default();
+        let widest = self.choose_at(all, &anywhere)?;
+        if widest.policy.survive_locations > 0 {
+            return Ok(self.placed(widest, anywhere, false));
+        }
+        Ok(match self.choose_at(all, &home) {
+            Ok(chosen) => self.placed(chosen, home, false),
+            Err(_) => self.placed(widest, locations_of(all), true),
+        })
     }
 
     fn change(
@@ -114,7 +210,7 @@ impl PolicyRequest<'_> {
             return self.at_named_locations(all);
         }
         let anywhere = VolumeLocations::default();
-        let widest = choose_at(all, &anywhere, self.geometry, self.survive)?;
+        let widest = self.choose_at(all, &anywhere)?;
         if widest.policy.survive_locations > 0
             || all.iter().all(|(_, one)| present.allows(&one.location))
         {
@@ -123,17 +219,17 @@ impl PolicyRequest<'_> {
             } else {
                 present
             };
-            return Ok(PlacedPolicy::new(widest, locations, false));
+            return Ok(self.placed(widest, locations, false));
         }
-        match choose_at(all, &present, self.geometry, self.survive) {
-            Ok(chosen) => Ok(PlacedPolicy::new(chosen, present, false)),
+        match self.choose_at(all, &present) {
+            Ok(chosen) => Ok(self.placed(chosen, present, false)),
             // An owner who asks to survive the loss of a machine asks for the machines that this takes.
             Err(_)
                 if self
                     .survive
                     .is_some_and(|survive| survive.nodes > old.survive_nodes) =>
             {
-                Ok(PlacedPolicy::new(widest, locations_of(all), true))
+                Ok(self.placed(widest, locations_of(all), true))
             }
             Err(error) => Err(CommandError::new(
                 ErrorKind::PolicyUnmet,
@@ -165,15 +261,14 @@ impl PolicyRequest<'_> {
                 return Err(CommandError::new(ErrorKind::Usage, text));
             }
         };
-        let mut chosen =
-            choose_at(all, &locations, self.geometry, self.survive).map_err(|error| {
-                CommandError::new(
-                    ErrorKind::PolicyUnmet,
-                    format!("at {locations}, the {error}"),
-                )
-            })?;
+        let mut chosen = self.choose_at(all, &locations).map_err(|error| {
+            CommandError::new(
+                ErrorKind::PolicyUnmet,
+                format!("at {locations}, the {error}"),
+            )
+        })?;
         chosen.policy.survive_locations = 0;
-        Ok(PlacedPolicy::new(chosen, locations, true))
+        Ok(self.placed(chosen, locations, true))
     }
 }
 

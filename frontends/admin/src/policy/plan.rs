@@ -8,7 +8,7 @@ use qsfs_proto::internal::VolumeLocations;
 use qsfs_proto::status::{BackendState, Status};
 use qsfs_proto::units::{bytes, counted};
 use qsfs_zstor::id::BackendId;
-use qsfs_zstor::internal::{DiskShares, SizedBackend};
+use qsfs_zstor::internal::{DiskShares, SizedBackend, VolumePolicy};
 use qsfs_zstor::policy::Policy;
 use std::collections::BTreeSet;
 
@@ -16,15 +16,12 @@ use std::collections::BTreeSet;
 const SAMPLE_PAGES: usize = 8;
 
 /// Says in one line what a policy survives on these backends, and what it stores.
-pub fn policy_summary(policy: &Policy, backends: &[SizedBackend]) -> String {
+pub fn policy_summary(policy: &VolumePolicy, backends: &[SizedBackend]) -> String {
     let locations = policy.survive_locations;
     let nodes = policy.survive_nodes;
     let disks = DiskShares::of(policy, backends).losable_disks();
     if disks == 0 {
-        return format!(
-            "policy {}, which the present disks cannot meet",
-            policy.geometry
-        );
+        return format!("policy {policy}, which the present disks cannot meet");
     }
     // The loss of a location includes that of a node, and the loss of a node that of a disk.
     let kinds = [
@@ -36,8 +33,7 @@ pub fn policy_summary(policy: &Policy, backends: &[SizedBackend]) -> String {
         .into_iter()
         .filter(|(count, implied, _)| count > implied);
     format!(
-        "policy {}, survives the loss of {}; {:.2} bytes stored per byte",
-        policy.geometry,
+        "policy {policy}, survives the loss of {}; {:.2} bytes stored per byte",
         Vec::from_iter(named.map(|(count, _, kind)| counted(count.into(), kind))).join(" or "),
         policy.geometry.total() as f64 / policy.geometry.data() as f64
     )
@@ -47,7 +43,7 @@ pub fn policy_summary(policy: &Policy, backends: &[SizedBackend]) -> String {
 pub async fn policy_plan(
     connection: &ClusterConnection,
     volume: &Volume,
-    new: &Policy,
+    new: &VolumePolicy,
     new_locations: &VolumeLocations,
 ) -> anyhow::Result<String> {
     let all = super::sized_backends(connection).await?;
@@ -55,7 +51,7 @@ pub async fn policy_plan(
     let old_backends = &old_locations.select(&all);
     let backends = &new_locations.select(&all);
     let status = connection.client().status().await?;
-    let old = &volume.policy;
+    let old = &connection.client().policy_of(volume).await?;
     let before = DiskShares::of(old, old_backends);
     let after = DiskShares::of(new, backends);
     let stored = status
@@ -79,6 +75,7 @@ pub async fn policy_plan(
     ];
     lines.extend(locations_line(new, new_locations, &all));
     if new.survive_locations < old.survive_locations
+        || new.survive_disks < old.survive_disks
         || new.survive_nodes.max(new.survive_locations) < old.survive_nodes
         || after.losable_disks()
             < stored
@@ -146,7 +143,11 @@ pub async fn policy_plan(
 }
 
 /// The bytes that a policy can store in the space that these backends have left it.
-fn room_beside_other_files(policy: &Policy, backends: &[SizedBackend], status: &Status) -> u64 {
+fn room_beside_other_files(
+    policy: &VolumePolicy,
+    backends: &[SizedBackend],
+    status: &Status,
+) -> u64 {
     let offered = |one: &SizedBackend| {
         let reported = status
             .backends
@@ -183,8 +184,9 @@ pub async fn shortage_after_resize(
     let status = connection.client().status().await?;
     for volume in connection.client().volumes().await? {
         let locations = connection.client().locations(volume.id).await?;
+        let policy = connection.client().policy_of(&volume).await?;
         let [before, after] = [&backends, &changed]
-            .map(|all| DiskShares::of(&volume.policy, &locations.select(all)).total_bytes());
+            .map(|all| DiskShares::of(policy, &locations.select(all)).total_bytes());
         if after < before && stores_more(connection, &status, &volume, after).await? {
             return Ok(Some(format!(
                 "the disks would hold {} of volume {} instead of {}, and it stores more than that",
@@ -232,14 +234,19 @@ pub async fn room_without(
     for volume in connection.client().volumes().await? {
         let name = &volume.name;
         let locations = connection.client().locations(volume.id).await?;
+        let policy = connection.client().policy_of(&volume).await?;
         let [before, after] = [&backends, &left]
-            .map(|all| DiskShares::of(&volume.policy, &locations.select(all)).total_bytes());
+            .map(|all| DiskShares::of(policy, &locations.select(all)).total_bytes());
         if after >= before {
             continue;
         }
         if after == 0 {
+            let disks = match policy.survive_disks {
+                1 => "a disk".to_owned(),
+                disks => format!("{disks} disks"),
+            };
             text += &format!(
-                "warning: without it, volume {name} does not survive the loss of a disk\n"
+                "warning: without it, volume {name} does not survive the loss of {disks}\n"
             );
             continue;
         }
@@ -263,7 +270,7 @@ pub async fn room_without(
 )]
 fn crossing_bytes(
     plain_bytes: u64,
-    (old, new, leaves_location): (&Policy, &Policy, bool),
+    (old, new, leaves_location): (&VolumePolicy, &VolumePolicy, bool),
     (after, backends): (&DiskShares, &[SizedBackend]),
     sample: &StoredData,
 ) -> u64 {

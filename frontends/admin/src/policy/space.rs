@@ -9,7 +9,7 @@ use qsfs_proto::api::Volume;
 use qsfs_proto::internal::VolumeLocations;
 use qsfs_volume::space_check::reserve_bytes;
 use qsfs_zstor::id::{BackendId, DatafileId};
-use qsfs_zstor::internal::{DiskShares, SizedBackend};
+use qsfs_zstor::internal::{DiskShares, SizedBackend, VolumePolicy};
 use qsfs_zstor::policy::{Geometry, Policy};
 use std::collections::BTreeMap;
 
@@ -34,8 +34,8 @@ impl StoredData {
     }
 }
 
-fn room(backends: &[SizedBackend], policy: Policy) -> u64 {
-    DiskShares::of(&policy, backends).free_bytes()
+fn room(backends: &[SizedBackend], policy: VolumePolicy) -> u64 {
+    DiskShares::of(policy, backends).free_bytes()
 }
 
 /// Fails if the backends cannot store the volume with this policy, even after the volume's present shards are deleted.
@@ -48,18 +48,20 @@ pub async fn check_space(
         0 => connection.client().locations(volume.id).await?,
         _ => VolumeLocations::default(),
     };
-    check_space_at(connection, volume, policy, &locations).await
+    let disks = connection.client().required_disks(volume.id).await?;
+    check_space_at(connection, volume, policy.with_disks(disks), &locations).await
 }
 
 /// Like [`check_space`], for a volume that is to stay at these locations.
 pub async fn check_space_at(
     connection: &ClusterConnection,
     volume: &Volume,
-    policy: Policy,
+    policy: VolumePolicy,
     locations: &VolumeLocations,
 ) -> anyhow::Result<()> {
     let client = connection.client();
     let present = client.locations(volume.id).await?;
+    let old = client.policy_of(volume).await?;
     let mut backends = sized_backends(connection).await?;
     let volumes = client.status().await?.volumes;
     let status = volumes
@@ -87,7 +89,7 @@ pub async fn check_space_at(
     let new_room = room(&locations.select(&backends), policy);
     let usable = new_room.saturating_sub(reserve_bytes(new_room));
     // Even a full volume may change to a policy that leaves it at least as much room as its present policy.
-    if needed <= usable || new_room >= room(&present.select(&backends), volume.policy).max(needed) {
+    if needed <= usable || new_room >= room(&present.select(&backends), old).max(needed) {
         return Ok(());
     }
     let text = format!(

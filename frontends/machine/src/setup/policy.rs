@@ -53,11 +53,12 @@ impl Setup {
                 locations: 1,
                 nodes: volume.policy.survive_nodes,
             }),
+            disks: None,
             locations: &[],
         };
         let placed = request.for_volume(&admin, &volume).await?;
         check_space_at(&admin, &volume, placed.policy, &placed.locations).await?;
-        check_storage_limit(&admin, &volume, placed.policy, None).await?;
+        check_storage_limit(&admin, &volume, *placed.policy, None).await?;
         let plan = policy_plan(&admin, &volume, &placed.policy, &placed.locations).await?;
         let stored = status.volumes.iter().find(|one| one.name == name);
         let time = self.time_to_copy(&admin, &volume, stored).await;

@@ -251,13 +251,11 @@ impl Reencoder {
     /// Chooses the backends of a stripe that meets the policy, in the order of its shards.
     fn place(&self, volume: &Volume, shard_bytes: u64) -> Result<Vec<BackendId>, ReencodeFailure> {
         let candidates = self.candidates(volume)?;
-        let placed = place(
-            &volume.policy,
-            volume.policy.geometry,
-            shard_bytes,
-            &candidates,
-            &[],
-        )?;
+        let policy = self
+            .consensus
+            .machine()
+            .read(|state| state.policy_of(volume))?;
+        let placed = place(policy, policy.geometry, shard_bytes, &candidates, &[])?;
         match placed.full_policy {
             true => Ok(placed.backends),
             false => Err(placed.missing.into()),

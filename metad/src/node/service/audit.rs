@@ -212,6 +212,19 @@ fn describe<K: Kv>(
                 format!("set the policy to {policy} at {locations}"),
             )
         }
+        Mutation::SetPolicyWithDisks {
+            volume,
+            policy,
+            disks,
+            locations,
+        } => {
+            let mut text = format!("set the policy to {policy} with disk={disks}");
+            if !locations.is_empty() {
+                let locations = qsfs_proto::internal::VolumeLocations::of(locations);
+                text += &format!(" at {locations}");
+            }
+            of_volume(Setting, volume, text)
+        }
         Mutation::SetOffsiteWithin { volume, within_ms } => {
             let time = qsfs_proto::units::seconds(within_ms / 1_000);
             of_volume(

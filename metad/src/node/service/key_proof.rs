@@ -68,6 +68,7 @@ fn lease_use<'a>(
         | Mutation::PurgeVolume { .. }
         | Mutation::RenameVolume { .. }
         | Mutation::SetPolicy { .. }
+        | Mutation::SetPolicyWithDisks { .. }
         | Mutation::SetOffsiteWithin { .. }
         | Mutation::SetLocations { .. }
         | Mutation::SetFsync { .. }

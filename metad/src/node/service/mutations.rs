@@ -177,6 +177,7 @@ fn describe(mutation: &Mutation) -> (&'static str, Ids<'_>) {
         Mutation::SetVolumeGrace { .. } => ("set_volume_grace", Ids::default()),
         Mutation::RenameVolume { volume, .. } => ("rename_volume", of_volume(volume)),
         Mutation::SetPolicy { volume, .. } => ("set_policy", of_volume(volume)),
+        Mutation::SetPolicyWithDisks { volume, .. } => ("set_policy_with_disks", of_volume(volume)),
         Mutation::SetLocations { volume, .. } => ("set_locations", of_volume(volume)),
         Mutation::SetTailLog { volume, log } => ("set_tail_log", of_writer(volume, &log.epoch)),
         Mutation::SetOffsiteWithin { volume, .. } => ("set_offsite_within", of_volume(volume)),
@@ -347,6 +348,7 @@ impl Service {
         let (Mutation::CreateVolume { policy, .. }
         | Mutation::RecoverVolume { policy, .. }
         | Mutation::SetLocations { policy, .. }
+        | Mutation::SetPolicyWithDisks { policy, .. }
         | Mutation::SetPolicy { policy, .. }) = mutation
         else {
             return Ok(());
@@ -390,7 +392,8 @@ impl Service {
         let (volumes, all) = self.read(|state| Ok((state.kept_volumes()?, state.sites()?)))?;
         for volume in volumes {
             let locations = self.read(|state| state.locations_of(&volume, &all))?;
-            all.check_volume_can_spare(*leaving, &volume, &locations)
+            let disks = self.read(|state| state.policy_of(&volume))?.survive_disks;
+            all.check_volume_can_spare(*leaving, (&volume, disks), &locations)
                 .map_err(MetadError::from)?;
         }
         Ok(())

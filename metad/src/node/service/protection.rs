@@ -67,7 +67,9 @@ fn danger<K: Kv>(state: &State<K>, mutation: &Mutation) -> Result<Option<&'stati
             ),
             "pause or limit repairs and scrubs",
         ),
-        Mutation::SetPolicy { volume, .. } | Mutation::SetLocations { volume, .. } => {
+        Mutation::SetPolicy { volume, .. }
+        | Mutation::SetPolicyWithDisks { volume, .. }
+        | Mutation::SetLocations { volume, .. } => {
             (is_retained(*volume)?, "change the policy of that volume")
         }
         Mutation::SetKitRecovery { volume, allowed } => (

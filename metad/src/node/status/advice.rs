@@ -5,7 +5,7 @@ use crate::placement::{SiteMap, possible_survival};
 use qsfs_proto::api::{Intent, Verdict, Volume};
 use qsfs_proto::internal::VolumeLocations;
 use qsfs_proto::units;
-use qsfs_zstor::internal::{DiskShares, SizedBackend, advised_policy};
+use qsfs_zstor::internal::{DiskShares, SizedBackend, VolumePolicy, advised_policy_for_disks};
 use qsfs_zstor::placement::RequiredSurvival;
 use qsfs_zstor::policy::Policy;
 
@@ -32,7 +32,7 @@ impl PolicyAdvice {
     /// Returns the better policies, the safer one first. The stored data survives the loss of `disks` disks. Only a
     /// policy that names a location gets the disks beyond the `locations` of the volume.
     pub(super) fn find(
-        old: Policy,
+        old: VolumePolicy,
         disks: u32,
         sites: &SiteMap,
         locations: &VolumeLocations,
@@ -45,7 +45,7 @@ impl PolicyAdvice {
             .any(|one| one.intent == Intent::Serve && one.verdict == Verdict::Lost);
         let with_location = Policy {
             survive_locations: old.survive_locations.max(1),
-            ..old
+            ..*old
         };
         let safer = Some(possible_survival(&with_location, &backends))
             .filter(|safer| safer.locations > old.survive_locations);
@@ -61,11 +61,11 @@ impl PolicyAdvice {
 
     fn surviving(
         survive: RequiredSurvival,
-        (old, disks): (Policy, u32),
+        (old, disks): (VolumePolicy, u32),
         (own, backends): (&[SizedBackend], &[SizedBackend]),
         has_lost: bool,
     ) -> Option<Self> {
-        let before = DiskShares::of(&old, own);
+        let before = DiskShares::of(old, own);
         let disks_before = before.losable_disks().max(disks);
         let gains_location = survive.locations > old.survive_locations;
         // Where disks are the only loss that a policy survives, the advice gives up none of them.
@@ -73,8 +73,8 @@ impl PolicyAdvice {
             (0, 0) => disks_before,
             _ => 1,
         };
-        let policy = advised_policy(survive, disks_min, backends)?;
-        let after = DiskShares::of(&policy, backends);
+        let policy = advised_policy_for_disks((survive, old.survive_disks), disks_min, backends)?;
+        let after = DiskShares::of(policy.with_disks(old.survive_disks), backends);
         let [old_bytes, new_bytes] = [&before, &after].map(DiskShares::total_bytes);
         let [old_size, new_size] = [old_bytes, new_bytes].map(units::bytes);
         let mut reason = if gains_location {
@@ -167,7 +167,7 @@ mod tests {
             )
         };
         let own = VolumeLocations::of((locations == 0).then_some(&backends[0].location));
-        PolicyAdvice::find(old, 0, &SiteMap::new(backends), &own)
+        PolicyAdvice::find(old.with_disks(1), 0, &SiteMap::new(backends), &own)
             .iter()
             .map(brief)
             .collect()

@@ -3,12 +3,13 @@
 use super::advice::PolicyAdvice;
 use crate::placement::SiteMap;
 use crate::state::backends::BackendLoad;
+use qsfs_metad_state::internal::RequiredDisks;
 use qsfs_proto::api::{Backend, BackendFacts, Volume};
 use qsfs_proto::internal::{VolumeCapacity, VolumeLocations, expected_shares};
 use qsfs_proto::status::{Finding, FindingKind, StatusVerdict, VolumeStatus};
 use qsfs_proto::units;
 use qsfs_zstor::id::BackendId;
-use qsfs_zstor::internal::{DiskShares, WantedDisk, check_placeable};
+use qsfs_zstor::internal::{DiskShares, VolumePolicy, WantedDisk, check_placeable};
 use qsfs_zstor::placement::capacity_per_shard;
 use qsfs_zstor::policy::Policy;
 use std::collections::{BTreeMap, BTreeSet};
@@ -24,18 +25,19 @@ fn least_room_bytes(total_bytes: u64) -> u64 {
 
 /// The backends of the cluster with their free space.
 pub(super) struct ClusterCapacity<'a> {
+    required_disks: &'a RequiredDisks,
     sites: &'a SiteMap,
     free: BTreeMap<BackendId, u64>,
     facts: &'a BTreeMap<BackendId, BackendFacts>,
     /// The bytes of all shards.
     pub(super) stored_bytes: u64,
     /// Many volumes may have the same policy, and the search for a better one tries every geometry.
-    advice: BTreeMap<(String, u32, VolumeLocations), Vec<PolicyAdvice>>,
+    advice: BTreeMap<(String, [u32; 2], VolumeLocations), Vec<PolicyAdvice>>,
 }
 
 impl<'a> ClusterCapacity<'a> {
     pub(super) fn new(
-        sites: &'a SiteMap,
+        (sites, required_disks): (&'a SiteMap, &'a RequiredDisks),
         backends: &[(Backend, BackendLoad)],
         facts: &'a BTreeMap<BackendId, BackendFacts>,
     ) -> Self {
@@ -53,6 +55,7 @@ impl<'a> ClusterCapacity<'a> {
             )
         };
         Self {
+            required_disks,
             sites,
             facts,
             free: backends.iter().map(free).collect(),
@@ -67,14 +70,14 @@ impl<'a> ClusterCapacity<'a> {
             .collect()
     }
 
-    fn shares(&self, policy: &Policy, locations: &VolumeLocations) -> DiskShares {
+    fn shares(&self, policy: &VolumePolicy, locations: &VolumeLocations) -> DiskShares {
         expected_shares(policy, &self.backends_at(locations), |backend| {
             self.sites.sized(backend, self.free[&backend.id])
         })
     }
 
     /// The model without the space that other files take from the backends.
-    fn beside_other_files(&self, policy: &Policy, locations: &VolumeLocations) -> DiskShares {
+    fn beside_other_files(&self, policy: &VolumePolicy, locations: &VolumeLocations) -> DiskShares {
         expected_shares(policy, &self.backends_at(locations), |backend| {
             let sized = self.sites.sized(backend, 0);
             match self.facts.get(&backend.id).filter(|facts| facts.healthy) {
@@ -84,12 +87,13 @@ impl<'a> ClusterCapacity<'a> {
         })
     }
 
-    /// The bytes of shards that still fit at this policy. `None` if the disks cannot meet it.
+    /// The bytes of shards that still fit at the policy of a volume. `None` if the disks cannot meet it.
     pub(super) fn room_for_shards(
         &self,
-        policy: &Policy,
+        volume: &Volume,
         locations: &VolumeLocations,
     ) -> Option<u64> {
+        let policy = &self.required_disks.policy_of(volume);
         let shares = self.shares(policy, locations);
         let per_shard = shares.free_bytes() / policy.geometry.data() as u64;
         (shares.total_bytes() > 0).then(|| per_shard.saturating_mul(policy.geometry.total() as u64))
@@ -120,8 +124,9 @@ impl<'a> ClusterCapacity<'a> {
         let others = self.sites.in_service().into_iter();
         let others = others.filter(|one| !locations.allows(&one.location));
         let free_bytes: u64 = others.map(|one| self.free[&one.backend]).sum();
+        let present = self.required_disks.policy_of(volume);
         let policy = self
-            .advice_for(volume.policy, locations, status)
+            .advice_for(present, locations, status)
             .iter()
             .find(|advice| advice.gains_location && advice.room_bytes >= stored_bytes)?
             .policy;
@@ -133,13 +138,17 @@ impl<'a> ClusterCapacity<'a> {
 
     fn advice_for(
         &mut self,
-        policy: Policy,
+        policy: VolumePolicy,
         locations: &VolumeLocations,
         status: &VolumeStatus,
     ) -> &[PolicyAdvice] {
         let disks = status.loss_budget.backends;
         self.advice
-            .entry((policy.as_options(), disks, locations.clone()))
+            .entry((
+                policy.as_options(),
+                [policy.survive_disks, disks],
+                locations.clone(),
+            ))
             .or_insert_with(|| PolicyAdvice::find(policy, disks, self.sites, locations))
     }
 
@@ -151,7 +160,7 @@ impl<'a> ClusterCapacity<'a> {
         (locations, meant_to_stay): (&VolumeLocations, bool),
         status: &mut VolumeStatus,
     ) -> Option<Finding> {
-        let policy = volume.policy;
+        let policy = self.required_disks.policy_of(volume);
         let data = policy.geometry.data() as u64;
         let stored_bytes = self.stored_bytes_of(&policy, status);
         let mut advice = Vec::from_iter(self.advice_for(policy, locations, status));
@@ -193,7 +202,7 @@ impl<'a> ClusterCapacity<'a> {
         });
         // If the policy needs a lost disk, other findings ask for that one.
         let in_service = locations.select(&self.sites.in_service());
-        check_placeable(&policy, &in_service).ok()?;
+        check_placeable(policy, &in_service).ok()?;
         let least_bytes = least_room_bytes(total_bytes);
         let free = Vec::from_iter(in_service.iter().map(|one| self.free[&one.backend]));
         let accepted_bytes = capacity_per_shard(&free, policy.geometry).saturating_mul(data);

@@ -4,6 +4,7 @@ use super::names::{has_names_geometry, has_outdated_geometry};
 use crate::placement::{self, SiteMap};
 use qsfs_types::api::{Backend, Intent, Verdict};
 use qsfs_types::status::LossBudget;
+use qsfs_zstor::internal::VolumePolicy;
 use qsfs_zstor::policy::Policy;
 use qsfs_zstor::record::{EncodingRecord, Shard, ShardState};
 
@@ -88,6 +89,15 @@ impl Assessment {
 
 /// Assesses a record with the current backends.
 pub fn assess(record: &EncodingRecord, policy: &Policy, sites: &SiteMap) -> Assessment {
+    assess_with_disks(record, &policy.with_disks(1), sites)
+}
+
+/// Like [`assess`], with the number of disks that the owner has demanded.
+pub(super) fn assess_with_disks(
+    record: &EncodingRecord,
+    policy: &VolumePolicy,
+    sites: &SiteMap,
+) -> Assessment {
     let health: Vec<_> = record
         .shards
         .iter()
@@ -119,11 +129,11 @@ pub fn assess(record: &EncodingRecord, policy: &Policy, sites: &SiteMap) -> Asse
     Assessment {
         budget,
         spare,
-        below_policy: has_no_spare_disk || !placement::holds(policy, now),
+        below_policy: has_no_spare_disk || !placement::meets(policy, now),
         unreadable: readable < record.geometry.data(),
         to_rebuild: small(count(ShardHealth::needs_rebuild)).unsigned_abs(),
         bad: small(count(|h| h == ShardHealth::Bad)).unsigned_abs(),
-        misplaced: is_alone || !placement::holds(policy, later),
+        misplaced: is_alone || !placement::meets(policy, later),
         to_reencode: has_outdated_geometry(record, policy),
     }
 }

@@ -4,13 +4,14 @@
 //! Records that meet their policy cost nothing here.
 
 use super::facts::RecordName;
-use crate::placement::{self, SiteMap};
+use crate::placement::SiteMap;
 use crate::state::record_set::RecordSet;
 use crate::state::tombstones::Tombstone;
 use qsfs_types::api::{Backend, Intent, Verdict};
 use qsfs_zstor::id::{AgentId, BackendId, LocationName, Stream, VolumeId};
+use qsfs_zstor::internal::VolumePolicy;
 use qsfs_zstor::placement::survival;
-use qsfs_zstor::policy::{Geometry, Policy};
+use qsfs_zstor::policy::Geometry;
 use qsfs_zstor::record::{EncodingRecord, ShardState};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,12 +22,12 @@ pub(super) enum NamedLoss {
     Present,
     Location(LocationName),
     Node(AgentId),
-    /// A policy without locations and nodes still survives the loss of a disk, which has these backends.
+    /// A disk, which has these backends. It counts unless the loss of locations or nodes covers that of disks.
     Disk(Vec<BackendId>),
 }
 
 impl NamedLoss {
-    pub(super) fn all(policy: &Policy, sites: &SiteMap) -> BTreeSet<Self> {
+    pub(super) fn all(policy: &VolumePolicy, sites: &SiteMap) -> BTreeSet<Self> {
         let mut all = BTreeSet::from([Self::Present]);
         for backend in sites
             .backends()
@@ -38,7 +39,9 @@ impl NamedLoss {
             if policy.survive_nodes > 0 {
                 all.insert(Self::Node(backend.agent));
             }
-            if policy.survive_locations == 0 && policy.survive_nodes == 0 {
+            if policy.demands_disks()
+                || (policy.survive_locations == 0 && policy.survive_nodes == 0)
+            {
                 let ids = sites.backends().map(|other| other.id);
                 all.insert(Self::Disk(
                     ids.filter(|id| sites.disk_of(*id) == sites.disk_of(backend.id))
@@ -69,6 +72,7 @@ pub(super) fn answers(backend: &Backend) -> bool {
 pub(super) struct StripeCopies<'a> {
     geometry: Geometry,
     copies: Vec<(u32, &'a Backend)>,
+    sites: &'a SiteMap,
 }
 
 impl<'a> StripeCopies<'a> {
@@ -79,6 +83,7 @@ impl<'a> StripeCopies<'a> {
             .filter(|(_, shard)| shard.state == ShardState::Stored);
         Self {
             geometry: record.geometry,
+            sites,
             copies: stored
                 .filter_map(|(index, shard)| Some((index, sites.backend(shard.backend)?)))
                 .collect(),
@@ -101,6 +106,7 @@ impl<'a> StripeCopies<'a> {
         Self {
             geometry: tombstone.record.geometry,
             copies: Vec::new(),
+            sites,
         }
         .with(Some(tombstone), sites)
     }
@@ -146,14 +152,15 @@ impl<'a> StripeCopies<'a> {
     pub(super) fn survive(
         &self,
         loss: &NamedLoss,
-        policy: &Policy,
+        policy: &VolumePolicy,
         counts: impl Fn(&Backend) -> bool,
     ) -> bool {
-        let (locations, nodes) = match loss {
+        let (locations, nodes, disks) = match loss {
             NamedLoss::Location(_) if policy.survive_locations > 1 => {
-                (policy.survive_locations - 1, 0)
+                (policy.survive_locations - 1, 0, 0)
             }
-            NamedLoss::Node(_) if policy.survive_nodes > 1 => (0, policy.survive_nodes - 1),
+            NamedLoss::Node(_) if policy.survive_nodes > 1 => (0, policy.survive_nodes - 1, 0),
+            NamedLoss::Disk(_) if policy.survive_disks > 1 => (0, 0, policy.survive_disks - 1),
             _ => return self.are_readable_after(loss, counts),
         };
         // Only one copy of each shard counts. A former copy comes last, and usually is the better placed one.
@@ -163,10 +170,11 @@ impl<'a> StripeCopies<'a> {
             .iter()
             .filter(|(_, backend)| counts(backend) && !loss.hits(backend))
         {
-            sites[*shard as usize] = Some(placement::site(backend));
+            sites[*shard as usize] = self.sites.site(backend.id);
         }
-        survival(self.geometry, &sites)
-            .is_some_and(|left| left.locations >= locations && left.nodes >= nodes)
+        survival(self.geometry, &sites).is_some_and(|left| {
+            left.locations >= locations && left.nodes >= nodes && left.backends >= disks
+        })
     }
 }
 
@@ -236,7 +244,7 @@ impl Exposure {
         &mut self,
         record: &EncodingRecord,
         former: Option<&Tombstone>,
-        policy: &Policy,
+        policy: &VolumePolicy,
         sites: &SiteMap,
     ) {
         let name = (record.volume, record.datafile);

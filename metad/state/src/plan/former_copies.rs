@@ -13,14 +13,13 @@ use crate::state::kv::{Kv, KvError};
 use crate::state::tombstones::Place;
 use qsfs_types::api::{Backend, Intent, RebuildJob};
 use qsfs_zstor::id::BackendId;
-use qsfs_zstor::internal::{SizedBackend, repair};
-use qsfs_zstor::policy::Policy;
+use qsfs_zstor::internal::{SizedBackend, VolumePolicy, repair};
 use qsfs_zstor::record::EncodingRecord;
 
 /// Returns those of the `former` copies that save a repair one of its moves. `stays` and `candidates` are as for
 /// [`repair`].
 pub(super) fn for_repair(
-    (policy, record): (&Policy, &EncodingRecord),
+    (policy, record): (&VolumePolicy, &EncodingRecord),
     former: &[(BackendId, u32)],
     stays: &[Option<BackendId>],
     candidates: &[SizedBackend],

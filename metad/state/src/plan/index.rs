@@ -4,7 +4,7 @@
 //! When a record changes, it is assessed again; when a backend changes, all records on it are. There may be millions of
 //! them, so this happens in small steps ([`Index::advance`]) that block neither `apply` nor the agents.
 
-use super::assess::{Assessment, assess};
+use super::assess::{Assessment, assess_with_disks};
 use super::deletions::QueueCursor;
 use super::exposure::{Exposure, NamedLoss};
 use super::facts::RecordName;
@@ -19,12 +19,13 @@ use crate::placement::SiteMap;
 use crate::state::content_faults::ContentFault;
 use crate::state::kv::{Kv, KvError};
 use crate::state::record_set::{RUN, RecordSet};
+use crate::state::required_disks::RequiredDisks;
 use crate::state::{ChangedKeys, State};
 use qsfs_types::api::{Absence, Backend, ClusterSettings, Volume};
 use qsfs_types::internal::VolumeLocations;
 use qsfs_types::status::LossBudget;
 use qsfs_zstor::id::{BackendId, DatafileId, Stream, VolumeId};
-use qsfs_zstor::policy::Policy;
+use qsfs_zstor::internal::VolumePolicy;
 use qsfs_zstor::record::EncodingRecord;
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::ops::Bound;
@@ -57,6 +58,7 @@ pub struct VolumeHealth {
     pub unreadable: u64,
     damaged: u64,
     undecryptable: u64,
+    journals_without_extra_parity: u64,
     /// Records whose shards must move to meet the policy.
     pub(super) misplaced: u64,
     /// The misplaced records that need nothing else, and survive the loss of a disk.
@@ -80,6 +82,12 @@ impl VolumeHealth {
     #[doc(hidden)]
     pub const fn undecryptable(&self) -> u64 {
         self.undecryptable
+    }
+
+    /// The number of journals and checkpoints that lack their extra parity.
+    #[doc(hidden)]
+    pub const fn journals_without_extra_parity(&self) -> u64 {
+        self.journals_without_extra_parity
     }
 
     /// Whether the records below the policy are intact and redundant, and only wait to be moved.
@@ -245,6 +253,7 @@ pub struct Index {
     pub(super) time_jumps: Vec<std::ops::Range<u64>>,
     /// All volumes whose records are kept, also removed ones.
     volumes: BTreeMap<VolumeId, Volume>,
+    required_disks: RequiredDisks,
     assessments: Assessments,
     health: BTreeMap<VolumeId, VolumeHealth>,
     /// Records that need work, by the number of spare shards, and by whether they come after the journals.
@@ -444,15 +453,17 @@ impl Index {
             .map(|v| (v.id, v))
             .collect();
         let known = std::mem::replace(&mut self.volumes, volumes);
+        let known_disks = std::mem::replace(&mut self.required_disks, state.required_disks()?);
         let were_removed = known.keys().any(|id| !self.volumes.contains_key(id));
         self.names_reserve
             .follow_volumes(&self.volumes, were_removed);
         for (volume, before) in known {
             if let Some(now) = self.volumes.get(&volume) {
-                if (now.policy, now.epoch) != (before.policy, before.epoch) {
+                let is_new_policy = self.policy_of(now) != known_disks.policy_of(&before);
+                if is_new_policy || now.epoch != before.epoch {
                     self.found_states.remove(&volume);
                 }
-                if now.policy != before.policy {
+                if is_new_policy {
                     self.begin_round();
                 }
                 continue;
@@ -508,7 +519,7 @@ impl Index {
             .at
             .map_or(Bound::Unbounded, |(volume, _)| Bound::Included(volume));
         let volume = self.volumes.range((from, Bound::Unbounded)).next();
-        let Some((id, policy)) = volume.map(|(id, volume)| (*id, volume.policy)) else {
+        let Some((id, policy)) = volume.map(|(id, volume)| (*id, self.policy_of(volume))) else {
             return Ok(round.at_the_end());
         };
         let after = round.at.filter(|(volume, _)| *volume == id);
@@ -535,7 +546,10 @@ impl Index {
         state: &State<K>,
         name: RecordName,
     ) -> Result<(), KvError> {
-        let policy = self.volumes.get(&name.0).map(|volume| volume.policy);
+        let policy = self
+            .volumes
+            .get(&name.0)
+            .map(|volume| self.policy_of(volume));
         match (policy, state.record(name.0, name.1)?) {
             (Some(policy), Some(record)) => self.assess(state, &record, &policy)?,
             _ => self.set(name, None),
@@ -547,9 +561,9 @@ impl Index {
         &mut self,
         state: &State<K>,
         record: &EncodingRecord,
-        policy: &Policy,
+        policy: &VolumePolicy,
     ) -> Result<(), KvError> {
-        let mut one = assess(record, policy, &self.sites);
+        let mut one = assess_with_disks(record, policy, &self.sites);
         one.misplaced |= self.confined.is_outside(record);
         let name = (record.volume, record.datafile);
         if one.unreadable && state.is_loss_accepted(record, &self.sites)? {
@@ -718,6 +732,11 @@ impl Index {
         self.volumes.get(&id)
     }
 
+    /// Completes the policy of a volume with its number of disks.
+    pub(super) fn policy_of(&self, volume: &Volume) -> VolumePolicy {
+        self.required_disks.policy_of(volume)
+    }
+
     /// All volumes whose records are kept, by id: also removed ones that can be brought back.
     pub fn volumes(&self) -> impl Iterator<Item = &Volume> {
         self.volumes.values()
@@ -730,6 +749,7 @@ impl Index {
                 .undecryptable
                 .get(&id)
                 .map_or(0, |ids| ids.len() as u64),
+            journals_without_extra_parity: self.margins.without_extra_parity(id),
             ..self.health.get(&id).cloned().unwrap_or_default()
         }
     }
@@ -796,22 +816,28 @@ impl Index {
         volume: VolumeId,
         first: DatafileId,
     ) -> impl Iterator<Item = DatafileId> {
-        let is_lost = |one: Assessment| one.unreadable && one.to_rebuild > 0;
-        let all = &self.assessments;
         let has_any = self
             .health
             .get(&volume)
             .is_some_and(|health| health.unreadable > 0);
+        let is_lost = |one: Assessment| one.unreadable && one.to_rebuild > 0;
+        let found = has_any.then(|| self.datafiles_where(volume, first, is_lost));
+        found.into_iter().flatten()
+    }
+
+    /// The datafiles from `first` on whose assessment passes this test.
+    pub(super) fn datafiles_where(
+        &self,
+        volume: VolumeId,
+        first: DatafileId,
+        test: impl Fn(Assessment) -> bool + Copy,
+    ) -> impl Iterator<Item = DatafileId> {
+        let all = &self.assessments;
         all.runs
             .range((volume, first.0 / RUN)..=(volume, u64::MAX))
-            .take_while(move |_| has_any)
-            .filter(move |(_, run)| {
-                run.kinds
-                    .iter()
-                    .any(|kind| is_lost(all.kinds[*kind as usize]))
-            })
+            .filter(move |(_, run)| run.kinds.iter().any(|kind| test(all.kinds[*kind as usize])))
             .flat_map(|((_, run), _)| (0..RUN).map(move |bit| DatafileId(run * RUN + bit)))
-            .filter(move |id| *id >= first && all.get((volume, *id)).is_some_and(is_lost))
+            .filter(move |id| *id >= first && all.get((volume, *id)).is_some_and(test))
     }
 
     /// Whether a record belongs to a volume that is kept, and needs no repair.

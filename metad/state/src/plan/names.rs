@@ -19,7 +19,7 @@ use qsfs_zstor::internal::{NamesMargin, SizedBackend, names_geometry, names_marg
 use qsfs_zstor::placement::{Site, survival};
 use qsfs_zstor::policy::{Geometry, Policy};
 use qsfs_zstor::record::EncodingRecord;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Whether a record is a journal or a checkpoint in the geometry that the policy gives to those.
 pub(super) fn has_names_geometry(record: &EncodingRecord, policy: &Policy) -> bool {
@@ -56,11 +56,18 @@ pub(super) struct NameMargins {
     lacking: RecordSet,
     /// The records with two shards on one disk. Their margin depends on which other disks exist.
     pub(super) crowded: RecordSet,
+    /// For each volume, the journals and checkpoints that lack their extra parity altogether.
+    plain: BTreeMap<VolumeId, RecordSet>,
 }
 
 impl NameMargins {
     pub(super) fn add(&mut self, record: &EncodingRecord, policy: &Policy, sites: &SiteMap) {
         let name = (record.volume, record.datafile);
+        if record.stream == Stream::Meta
+            && names_geometry(policy).is_some_and(|geometry| geometry != record.geometry)
+        {
+            self.plain.entry(record.volume).or_default().insert(name);
+        }
         let mut health = record
             .shards
             .iter()
@@ -85,11 +92,19 @@ impl NameMargins {
     pub(super) fn remove(&mut self, name: RecordName) {
         self.lacking.remove(name);
         self.crowded.remove(name);
+        if let Some(plain) = self.plain.get_mut(&name.0) {
+            plain.remove(name);
+        }
+    }
+
+    pub(super) fn without_extra_parity(&self, volume: VolumeId) -> u64 {
+        self.plain.get(&volume).map_or(0, |all| all.len() as u64)
     }
 
     pub(super) fn remove_volume(&mut self, volume: VolumeId) {
         self.lacking.remove_volume(volume);
         self.crowded.remove_volume(volume);
+        self.plain.remove(&volume);
     }
 }
 
@@ -106,6 +121,7 @@ pub fn wider_stripe<K: Kv>(
     mut candidates: Vec<SizedBackend>,
 ) -> Result<Option<(Geometry, Vec<BackendId>)>, KvError> {
     let policy = &volume.policy;
+    let survive_disks = state.policy_of(volume)?.survive_disks;
     let layout = names_geometry(policy)
         .filter(|_| record.stream == Stream::Meta)
         .and_then(|geometry| Layout::new(geometry, record.object_bytes, record.piece_bytes).ok());
@@ -135,7 +151,8 @@ pub fn wider_stripe<K: Kv>(
         ));
         names_margin(policy, geometry, &disks, &in_service(&sites))
             > margin_of(record, policy, &sites)
-            && (after.backends >= before.backends || has_outdated_geometry(record, policy))
+            && (after.backends >= before.backends
+                || (has_outdated_geometry(record, policy) && after.backends >= survive_disks))
     });
     Ok(placed.map(|placed| (geometry, placed)))
 }

@@ -158,8 +158,9 @@ pub(super) fn need_for<K: Kv>(
         return Ok(CopyNeed::Always);
     }
     let current = StripeCopies::of_record(&record, sites);
-    let mut losses = NamedLoss::all(&volume.policy, sites);
-    losses.retain(|loss| !loss.hits(backend) && !current.survive(loss, &volume.policy, answers));
+    let policy = index.policy_of(volume);
+    let mut losses = NamedLoss::all(&policy, sites);
+    losses.retain(|loss| !loss.hits(backend) && !current.survive(loss, &policy, answers));
     if record.salt != place.salt {
         return Ok(if losses.iter().any(helps_after) {
             CopyNeed::LastResort

@@ -8,17 +8,19 @@
 //!
 //! A move is an ordinary rebuild job, for which the agent copies the shard. `fullness` says which moves are allowed,
 //! `bottlenecks` adds those that make room for more data, `pass` searches for them, and `setbacks` remembers the moves
-//! that went wrong. Nothing is stored: a new leader measures the backends again.
+//! that went wrong. Whatever the phase, `spreading` adds the moves after which a record survives a further disk.
+//! Nothing is stored: a new leader measures the backends again.
 //!
 //! Invariants:
 //! - no move is ordered unless all backends are up, nothing is being repaired, and repairs are not paused;
 //! - an agent gets one move at a time, and moves do not count against the number of rebuilds that repairs may run;
-//! - records are read only during a pass.
+//! - records are read only during a pass, or if they survive fewer lost disks than new data would.
 
 mod bottlenecks;
 mod fullness;
 mod pass;
 mod setbacks;
+mod spreading;
 
 pub(super) use pass::is_better_placed;
 
@@ -33,12 +35,13 @@ use crate::state::kv::{Kv, KvError};
 use bottlenecks::{BottleneckWatch, SpaceRole};
 use fullness::{BackendSpace, POINT};
 use pass::{NextMove, RebalancePass};
-use qsfs_types::api::{Intent, Verdict};
+use qsfs_types::api::{Intent, RebuildJob, Verdict};
 use qsfs_types::backoff::Backoff;
 use qsfs_types::status::RebalanceStatus;
 use qsfs_types::units;
 use qsfs_zstor::id::{AgentId, BackendId};
 use setbacks::MoveSetbacks;
+use spreading::SpreadingSearch;
 use std::collections::BTreeMap;
 use std::fmt::{self, Display, Formatter};
 use std::time::Duration;
@@ -123,6 +126,7 @@ pub struct Rebalancer {
     setbacks: MoveSetbacks,
     bottlenecks: BottleneckWatch,
     stopgaps: StopgapReturns,
+    spreading: SpreadingSearch,
     /// The number of records to re-encode at the last step.
     to_reencode: u64,
     /// Moves wait for re-encoding until this time, which progress postpones.
@@ -146,6 +150,7 @@ impl Default for Rebalancer {
             setbacks: MoveSetbacks::default(),
             bottlenecks: BottleneckWatch::default(),
             stopgaps: StopgapReturns::default(),
+            spreading: SpreadingSearch::default(),
             to_reencode: 0,
             reencoding_until_ms: 0,
         }
@@ -184,6 +189,7 @@ impl Rebalancer {
             self.bottlenecks.observe(largest_volume(state)?, index);
             self.bottlenecks.assign_roles(index, &mut spaces);
             self.advance_phase(&spaces, delay_ms(index), now_ms);
+            self.order_spreading(state, index, &spaces, now_ms, &mut plan)?;
             self.order_moves(state, index, &mut spaces, now_ms, &mut plan)?;
             self.spread = spread(&spaces);
         }
@@ -355,6 +361,43 @@ impl Rebalancer {
         }
     }
 
+    /// Continues the search for records that are crowded on a disk. Their moves come before those of a pass.
+    fn order_spreading<K: Kv>(
+        &mut self,
+        state: &State<K>,
+        index: &Index,
+        spaces: &[BackendSpace],
+        now_ms: u64,
+        plan: &mut Plan,
+    ) -> Result<(), KvError> {
+        if self.hold == Some(RebalanceHold::Backends) {
+            self.spreading = SpreadingSearch::default();
+        }
+        let mut work_left = STEP_WORK;
+        while self.hold.is_none() && self.moves.len() < moves_max(index) {
+            let inputs = (index, spaces, &self.setbacks);
+            let times = (now_ms, delay_ms(index));
+            match self
+                .spreading
+                .next_move(state, inputs, times, &mut work_left)?
+            {
+                NextMove::Found(agent, job) => {
+                    let Some(name) = admit(&mut self.moves, agent, &job) else {
+                        break;
+                    };
+                    self.spreading.note_ordered(name);
+                    plan.decisions.push(Decision::Rebuild { agent, job });
+                }
+                NextMove::Unfinished => {
+                    self.next_step_ms = now_ms + STEP_PAUSE_MS;
+                    break;
+                }
+                NextMove::None => break,
+            }
+        }
+        Ok(())
+    }
+
     /// Continues the pass, if there is one, and counts the running moves in `spaces`.
     fn order_moves<K: Kv>(
         &mut self,
@@ -380,28 +423,16 @@ impl Rebalancer {
                 running.count_in(spaces);
             }
         }
-        let moves_max = MOVES_MAX.min(index.settings().rebuilds_max as usize);
         let mut work_left = STEP_WORK;
-        while self.hold.is_none() && self.moves.len() < moves_max {
+        while self.hold.is_none() && self.moves.len() < moves_max(index) {
             self.bottlenecks.assign_roles(index, spaces);
             match pass.next_move(state, index, spaces, &self.setbacks, &mut work_left)? {
                 NextMove::Found(agent, job) => {
-                    let name = (job.record.volume, job.record.datafile);
                     // Wait until the best move can run: a shard that went to another backend might have to move twice.
-                    if self.moves.contains_key(&name)
-                        || self.moves.values().any(|m| m.agent == agent)
-                    {
+                    let Some(name) = admit(&mut self.moves, agent, &job) else {
                         break;
-                    }
-                    let ordered = ShardMove {
-                        shard: job.shard,
-                        from: job.record.shards[job.shard as usize].backend,
-                        to: job.to,
-                        agent,
-                        bytes: job.record.shard_bytes,
                     };
-                    ordered.count_in(spaces);
-                    self.moves.insert(name, ordered);
+                    self.moves[&name].count_in(spaces);
                     pass.note_ordered(&job);
                     plan.decisions.push(Decision::Rebuild { agent, job });
                 }
@@ -425,6 +456,31 @@ impl Rebalancer {
         }
         Ok(())
     }
+}
+
+fn moves_max(index: &Index) -> usize {
+    MOVES_MAX.min(index.settings().rebuilds_max as usize)
+}
+
+/// Adds a job to the running `moves`, and returns its record. Returns `None` if its record or its agent has a move.
+fn admit(
+    moves: &mut BTreeMap<RecordName, ShardMove>,
+    agent: AgentId,
+    job: &RebuildJob,
+) -> Option<RecordName> {
+    let name = (job.record.volume, job.record.datafile);
+    if moves.contains_key(&name) || moves.values().any(|other| other.agent == agent) {
+        return None;
+    }
+    let ordered = ShardMove {
+        shard: job.shard,
+        from: job.record.shards[job.shard as usize].backend,
+        to: job.to,
+        agent,
+        bytes: job.record.shard_bytes,
+    };
+    moves.insert(name, ordered);
+    Some(name)
 }
 
 impl ShardMove {

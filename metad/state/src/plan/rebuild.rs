@@ -29,7 +29,9 @@ use crate::state::tombstones::Tombstone;
 use qsfs_types::api::{Backend, Intent, Mutation, RebuildJob, Verdict};
 use qsfs_types::internal::VolumeLocations;
 use qsfs_zstor::id::{BackendId, LocationName};
-use qsfs_zstor::internal::{SizedBackend, has_home_order, is_in_home_order, repair_in_home_order};
+use qsfs_zstor::internal::{
+    SizedBackend, VolumePolicy, has_home_order, is_in_home_order, repair_in_home_order,
+};
 use qsfs_zstor::placement::{Moves, Survival, Unplaceable};
 use qsfs_zstor::policy::Policy;
 use qsfs_zstor::record::{EncodingRecord, ShardState};
@@ -267,7 +269,8 @@ fn next_step<K: Kv>(
     let (former, absent): (Vec<_>, Vec<_>) = (tombstone.iter().flat_map(Tombstone::kept_copies))
         .partition(|(backend, shard)| targets.accepts(*backend, Some(*shard)));
     let home = home_of_data_shards(state, &volume.policy, record)?;
-    let safe_moves = SafeMoves::new(index, &volume.policy, record, home.as_ref());
+    let policy = index.policy_of(volume);
+    let safe_moves = SafeMoves::new(index, &policy, record, home.as_ref());
     if readable < needed {
         let mut lacking = former
             .iter()
@@ -552,7 +555,7 @@ type CappedSurvival = [(u32, u32, u32); 2];
 /// Compares the survival of a record before and after a shard moves.
 struct SafeMoves<'a> {
     index: &'a Index,
-    policy: &'a Policy,
+    policy: &'a VolumePolicy,
     record: &'a EncodingRecord,
     /// The location that should have the data shards.
     home: Option<&'a LocationName>,
@@ -562,7 +565,7 @@ struct SafeMoves<'a> {
 impl<'a> SafeMoves<'a> {
     fn new(
         index: &'a Index,
-        policy: &'a Policy,
+        policy: &'a VolumePolicy,
         record: &'a EncodingRecord,
         home: Option<&'a LocationName>,
     ) -> Self {

@@ -350,7 +350,8 @@ impl<'a> RoomOnBackends<'a> {
             },
         ));
         let geometry = volume.policy.geometry;
-        let data_bytes = u128::from(DiskShares::of(&volume.policy, &offered).free_bytes());
+        let data_bytes =
+            u128::from(DiskShares::of(self.index.policy_of(volume), &offered).free_bytes());
         let room_bytes = data_bytes * geometry.total() as u128 / geometry.data() as u128;
         Ok(room_bytes >= stored_bytes.saturating_mul(weight) / all_weight.max(1))
     }

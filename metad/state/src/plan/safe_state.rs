@@ -160,6 +160,7 @@ fn search<K: Kv>(
 ) -> Result<FoundStates, KvError> {
     let id = volume.id;
     let is_intact = |backend: &_| index.exposure.is_presumed_intact(backend);
+    let policy = index.policy_of(volume);
     let mut found = FoundStates::default();
     found.summary.counts_absent_disks = index
         .backends()
@@ -228,9 +229,10 @@ fn search<K: Kv>(
             all_released.insert((id, datafile));
             let copies = copies_of(state, index, (id, datafile))?;
             for (loss, goal, lacking) in &mut open {
-                if !copies.as_ref().is_some_and(|copies| {
-                    copies[*goal as usize].survive(loss, &volume.policy, is_intact)
-                }) {
+                if !copies
+                    .as_ref()
+                    .is_some_and(|copies| copies[*goal as usize].survive(loss, &policy, is_intact))
+                {
                     lacking.insert((id, datafile));
                 }
             }

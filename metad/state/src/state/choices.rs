@@ -261,6 +261,11 @@ impl<K: Kv> State<K> {
                 locations.as_option()
             )));
         }
+        if let Some(disks) = self.named_disks(id)? {
+            all.push(VolumeChoice::Option(format!(
+                "--survive disk={disks} --apply"
+            )));
+        }
         let rules = super::access_rules::prefix(id).done();
         for (key, value) in self.range(&rules, &prefix_end(&rules), usize::MAX)? {
             all.push(VolumeChoice::AccessRule {

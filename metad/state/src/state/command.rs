@@ -36,6 +36,7 @@ pub use crate::compat::command::*;
 /// The losing side of a takeover hands its choices over.
 /// Level 16: terms have ids, and the stores on each backend are counted.
 /// A volume whose policy names no location stays at its own locations.
+/// A volume can have a number of disks whose loss it must survive.
 /// Under any policy, writers can push to the last backend that has room.
 /// Breaks are recorded, and the losing side of a takeover becomes a retained state.
 pub const FEATURE_LEVEL: u32 = 16;
@@ -180,6 +181,7 @@ impl Command {
             Self::Mutation(Mutation::ControlRepairs(RepairChange::SetAbsence { .. })) => 9,
             Self::SetTimeBack(_) => 10,
             Self::NoteLocations(_) | Self::Mutation(Mutation::SetLocations { .. }) => 16,
+            Self::Mutation(Mutation::SetPolicyWithDisks { .. }) => 16,
             Self::AllowLastBackend | Self::Mutation(Mutation::ReportContents { .. }) => 16,
             Self::BeginTerm { .. } | Self::Mutation(Mutation::RetireKeys { .. }) => 16,
             Self::Mutation(Mutation::RetainBranch { .. } | Mutation::ReportTails { .. }) => 16,

@@ -155,6 +155,7 @@ pub(super) fn set_policy<K: Kv>(
     check_policy(state, &policy)?;
     let volume = Volume { policy, ..volume };
     super::locations::follow_policy(state, &volume)?;
+    super::required_disks::check(state, &volume)?;
     state.put_volume(&volume);
     Ok(Applied::Done)
 }
@@ -247,6 +248,7 @@ pub(super) fn reap<K: Kv>(
         state.delete(super::mirrors::key(id));
         state.delete(super::offsite::key(id));
         state.delete(super::locations::key(id));
+        state.delete(super::required_disks::key(id));
         state.delete(super::unrecorded::key(id));
         state.delete(super::recovering::key(id));
         state.delete(super::breaks::key(id));

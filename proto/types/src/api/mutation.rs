@@ -552,6 +552,19 @@ pub enum Mutation {
         /// Its segments that have entries.
         segments: Vec<crate::internal::VolumeSegment>,
     },
+    /// Admin: give a volume a policy, and the number of disks whose loss it must survive. Later policies keep that
+    /// number.
+    #[doc(hidden)]
+    SetPolicyWithDisks {
+        /// The volume that changes.
+        volume: VolumeId,
+        /// Its policy from now on.
+        policy: Policy,
+        /// The number of disks, whichever they are.
+        disks: u32,
+        /// The locations at which it stays, as in `SetLocations`. If there are none, they do not change.
+        locations: Vec<LocationName>,
+    },
 }
 
 /// Result of a [`Mutation`] that was applied.

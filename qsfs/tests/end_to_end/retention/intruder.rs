@@ -205,6 +205,8 @@ impl Target {
             Mutation::SetPolicy { .. } => Refused, Mutation::SetPolicy { volume, policy: weakest };
             Mutation::SetLocations { .. } => Refused,
                 Mutation::SetLocations { volume, policy: weakest, locations: vec!["loc1".parse().unwrap()] };
+            Mutation::SetPolicyWithDisks { .. } => Refused,
+                Mutation::SetPolicyWithDisks { volume, policy: weakest, disks: 1, locations: Vec::new() };
             Mutation::SetKitRecovery { .. } => Refused, Mutation::SetKitRecovery { volume, allowed: false };
             Mutation::SetCertificateLife { .. } => Refused, Mutation::SetCertificateLife { life_ms: 5_000 };
             Mutation::ControlRepairs(_) => Refused, Mutation::ControlRepairs(RepairChange::PauseHeal(true));
@@ -256,6 +258,7 @@ impl Target {
             Query::StoredStripes { .. } => Hits, Query::StoredStripes { volume, datafiles: vec![datafile] };
             Query::Offsite { .. } => Hits, Query::Offsite { volume };
             Query::Locations { .. } => Hits, Query::Locations { volume };
+            Query::RequiredDisks(_) => Hits, Query::RequiredDisks(volume);
             Query::LostRecords { .. } => Hits, Query::LostRecords { volume, first: after };
             Query::OfferShard { .. } => Harmless,
                 Query::OfferShard { volume, datafile, shard: 0, backend: self.backend.id };

@@ -24,6 +24,15 @@ pub fn advised_policy(
     disks_min: u32,
     backends: &[SizedBackend],
 ) -> Option<Policy> {
+    advised_policy_for_disks((survive, 1), disks_min, backends)
+}
+
+/// Like [`advised_policy`], for a volume that gives up room in order to survive the loss of `survive_disks` disks.
+pub fn advised_policy_for_disks(
+    (survive, survive_disks): (RequiredSurvival, u32),
+    disks_min: u32,
+    backends: &[SizedBackend],
+) -> Option<Policy> {
     let mut disks = disks::merge(backends, 0);
     disks
         .iter_mut()
@@ -32,8 +41,8 @@ pub fn advised_policy(
     let geometries = (2..=widest).flat_map(|total| {
         (1..total).filter_map(move |data| Geometry::new(data, total - data).ok())
     });
-    let mut choices =
-        Vec::from_iter(geometries.map(|geometry| DiskShares::of(&survive.with(geometry), &disks)));
+    let policies = geometries.map(|geometry| survive.with(geometry).with_disks(survive_disks));
+    let mut choices = Vec::from_iter(policies.map(|policy| DiskShares::of(policy, &disks)));
     choices.retain(|one| one.losable_disks() >= disks_min.max(1));
     let holding = |choices: &[DiskShares], part: f64| {
         let most = choices
@@ -69,7 +78,7 @@ pub fn advised_policy(
             geometry.data(),
         )
     };
-    choices.iter().max_by_key(rank).map(|one| one.policy)
+    choices.iter().max_by_key(rank).map(|one| *one.policy)
 }
 
 /// A disk that the cluster lacks.
@@ -109,7 +118,7 @@ impl DiskShares {
             survive_locations,
             survive_nodes,
             geometry,
-        } = self.policy;
+        } = *self.policy;
         let disks = Vec::from_iter(self.disks.iter().zip(&self.whole.shares));
         // These are the domains whose loss the policy survives, each with its bytes and its share.
         let domains = disks.chunk_by(|(a, _), (b, _)| {
@@ -160,7 +169,7 @@ impl DiskShares {
                 bytes,
             });
         }
-        (wanted, Self::of(&self.policy, &grown).total_bytes())
+        (wanted, Self::of(self.policy, &grown).total_bytes())
     }
 }
 

@@ -5,11 +5,13 @@
 //! A large disk is only filled if it takes several shards of a stripe, but such a stripe survives the loss of fewer
 //! disks. So each disk has a *limit* of shards, the lowest that wastes next to no space. The limits follow from the
 //! capacities and not from the free space, so a new and empty disk does not raise them. Stripes stay below the limits
-//! while that costs no space later, and exceed them only when nothing else meets the policy.
+//! while that costs no space later, and exceed them only when nothing else meets the policy. The number of disks that
+//! the owner has demanded caps all of this.
 
 use super::disks::{self, SizedBackend};
 use super::fill::{DiskDomains, Fill, rounded, whole_bytes};
 use super::losable;
+use super::volume_policy::VolumePolicy;
 use crate::id::{BackendId, LocationName};
 use crate::policy::{Geometry, Policy};
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,7 +24,7 @@ const RESERVE: f64 = 0.15;
 /// What a set of disks gives a policy. Sizes of data are after compression and without parity.
 #[derive(Debug, Clone)]
 pub struct DiskShares {
-    pub(super) policy: Policy,
+    pub(super) policy: VolumePolicy,
     /// Sorted by location, node and disk.
     pub(super) disks: Vec<SizedBackend>,
     domains: DiskDomains,
@@ -33,14 +35,15 @@ pub struct DiskShares {
 
 impl DiskShares {
     /// Computes the model for these backends. Those on one disk count as one.
-    pub fn of(policy: &Policy, backends: &[SizedBackend]) -> Self {
+    pub fn of(policy: impl Into<VolumePolicy>, backends: &[SizedBackend]) -> Self {
+        let policy: &VolumePolicy = &policy.into();
         let disks = disks::merge(backends, 0);
         let domains = DiskDomains::of(&disks, policy);
         let capacities = Vec::from_iter(disks.iter().map(|disk| disk.capacity_bytes as f64));
         let with_limit = |limit| domains.fill(&capacities, &vec![limit; disks.len()]);
-        let parity = policy.geometry.parity();
-        let most = with_limit(parity);
-        let whole = (1..parity)
+        let highest = policy.shards_per_disk_max(policy.geometry);
+        let most = with_limit(highest);
+        let whole = (1..highest)
             .map(with_limit)
             .find(|fill| fill.shard_bytes >= most.shard_bytes * (1.0 - WASTE_MAX))
             .unwrap_or(most);
@@ -89,7 +92,7 @@ impl DiskShares {
             geometry,
             survive_locations,
             survive_nodes,
-        } = self.policy;
+        } = *self.policy;
         match self.total_bytes() {
             0 => 0,
             _ => losable(self.limits.iter().copied(), geometry.parity())
@@ -176,7 +179,7 @@ impl DiskShares {
 
     /// The fills that use up the free space one after the other: first within the limits, then ever further beyond.
     fn stages(&self, mut free: Vec<f64>) -> impl Iterator<Item = Fill> {
-        (1..=self.policy.geometry.parity()).map(move |least| {
+        (1..=self.policy.shards_per_disk_max(self.policy.geometry)).map(move |least| {
             let limits = Vec::from_iter(self.limits.iter().map(|limit| least.max(*limit)));
             let fill = self.domains.fill(&free, &limits);
             free = fill.leaves(&free);

@@ -2,6 +2,7 @@
 
 use super::disks::{self, SizedBackend};
 use super::tree::{Rules, Tree, plural};
+use super::volume_policy::VolumePolicy;
 use super::{Candidate, Placement, UnmetPolicy, Unplaceable};
 use crate::id::BackendId;
 use crate::policy::{Geometry, Policy};
@@ -33,12 +34,13 @@ pub fn choose(
 
 /// Like [`choose`], but gives each disk its share, so that disks of any sizes are filled.
 pub fn place(
-    policy: &Policy,
+    policy: impl Into<VolumePolicy>,
     geometry: Geometry,
     shard_bytes: u64,
     candidates: &[SizedBackend],
     keep: &[Option<BackendId>],
 ) -> Result<Placement, Unplaceable> {
+    let policy: &VolumePolicy = &policy.into();
     let keep = keep_or_none(geometry, keep)?;
     place_on_disks(policy, geometry, shard_bytes, candidates, &keep).or_else(|unplaceable| {
         let separate = disks::separate(candidates).ok_or(unplaceable)?;
@@ -51,7 +53,7 @@ pub fn place(
 }
 
 fn place_on_disks(
-    policy: &Policy,
+    policy: &VolumePolicy,
     geometry: Geometry,
     shard_bytes: u64,
     candidates: &[SizedBackend],
@@ -203,7 +205,12 @@ pub(super) fn unplaceable(
 }
 
 /// Describes what the rules lack compared to the policy; empty when they lack nothing.
-pub(super) fn missing(policy: &Policy, geometry: Geometry, rules: &Rules, usable: &str) -> String {
+pub(super) fn missing(
+    policy: &VolumePolicy,
+    geometry: Geometry,
+    rules: &Rules,
+    usable: &str,
+) -> String {
     let mut given_up = Vec::new();
     let (locations, nodes) = asked(policy);
     let mut rule = |asked: usize, got: usize, noun: &str| {
@@ -221,6 +228,17 @@ pub(super) fn missing(policy: &Policy, geometry: Geometry, rules: &Rules, usable
     };
     rule(locations, rules.locations, "location");
     rule(nodes, rules.nodes, "node");
+    let per_disk = policy.shards_per_disk_max(geometry);
+    if policy.demands_disks() && rules.per_backend > per_disk {
+        let disks = policy.survive_disks;
+        let needed = match per_disk {
+            0 => plural(disks as usize, "parity shard"),
+            _ => format!("room on {} disks", geometry.total().div_ceil(per_disk)),
+        };
+        given_up.push(format!(
+            "should survive the loss of any {disks} disks, which needs {needed}"
+        ));
+    }
     if given_up.is_empty() {
         return String::new();
     }

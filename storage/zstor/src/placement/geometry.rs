@@ -4,6 +4,7 @@
 use super::choose::{asked, missing, place};
 use super::disks::{self, SizedBackend};
 use super::tree::{Rules, Tree};
+use super::volume_policy::VolumePolicy;
 use super::{Candidate, safest_policy};
 use crate::policy::{Geometry, Policy};
 
@@ -80,14 +81,23 @@ pub fn exact_policy(
         })
         .find(|rules| tree.completable(1, &tree.thresholds(rules), geometry.total()))
         .expect("there is a backend for each shard");
-    match missing(&policy, geometry, &rules, &tree.describe(&sized, 0)) {
+    match missing(
+        &policy.with_disks(1),
+        geometry,
+        &rules,
+        &tree.describe(&sized, 0),
+    ) {
         missing if missing.is_empty() => Ok(policy),
         missing => Err(UnmetPolicy::Survival(missing)),
     }
 }
 
 /// Checks that the disks can meet a policy if each may take several shards of a stripe. Free space does not count.
-pub fn check_placeable(policy: &Policy, backends: &[SizedBackend]) -> Result<(), UnmetPolicy> {
+pub fn check_placeable(
+    policy: impl Into<VolumePolicy>,
+    backends: &[SizedBackend],
+) -> Result<(), UnmetPolicy> {
+    let policy: VolumePolicy = policy.into();
     match place(policy, policy.geometry, 0, backends, &[]) {
         Ok(placement) if placement.full_policy => Ok(()),
         Ok(placement) => Err(UnmetPolicy::Survival(placement.missing)),

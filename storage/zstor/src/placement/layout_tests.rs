@@ -3,7 +3,10 @@
 
 use super::{RequiredSurvival, survival};
 use crate::id::BackendId;
-use crate::internal::{DiskShares, SizedBackend, advised_policy, place, place_names, repair};
+use crate::internal::{
+    DiskShares, SizedBackend, VolumePolicy, advised_policy, advised_policy_for_disks, place,
+    place_names, repair,
+};
 use crate::policy::{Geometry, Policy};
 use proptest::collection::vec;
 use proptest::prelude::*;
@@ -42,7 +45,8 @@ fn policy(geometry: &str, locations: u32) -> Policy {
 }
 
 /// Stores stripes while they meet the policy, and returns how many lost disks each of them survives.
-fn fill(policy: &Policy, shard_bytes: u64, disks: &mut [SizedBackend]) -> Vec<u32> {
+fn fill(policy: impl Into<VolumePolicy>, shard_bytes: u64, disks: &mut [SizedBackend]) -> Vec<u32> {
+    let policy: VolumePolicy = policy.into();
     let mut stripes = Vec::new();
     while let Ok(placed) = place(policy, policy.geometry, shard_bytes, disks, &[])
         && placed.full_policy
@@ -56,6 +60,45 @@ fn fill(policy: &Policy, shard_bytes: u64, disks: &mut [SizedBackend]) -> Vec<u3
         stripes.push(survival(policy.geometry, &sites).unwrap().backends);
     }
     stripes
+}
+
+#[test]
+fn demanded_disks_may_fail_until_the_volume_is_as_full_as_the_model_says() {
+    for text in [
+        "4 4 4",
+        "4 4 4 4",
+        "12 12 2 2 2",
+        "20 4 3 2",
+        "8 8 / 3 3",
+        "8 / 8 / 4",
+        "9 1 / 5 / 2 2",
+    ] {
+        let mut disks = layout(text);
+        let survive = RequiredSurvival {
+            locations: text.contains('/').into(),
+            nodes: 0,
+        };
+        let policy = advised_policy_for_disks((survive, 2), 1, &disks)
+            .unwrap()
+            .with_disks(2);
+        let stripe_bytes = TB / 100 * policy.geometry.data() as u64;
+        let promised = DiskShares::of(policy, &disks).free_bytes() / stripe_bytes;
+        let stripes = fill(policy, TB / 100, &mut disks);
+        assert!(stripes.iter().all(|disks| *disks >= 2), "{text}: {policy}");
+        assert!(
+            promised.abs_diff(stripes.len() as u64) <= promised / 20,
+            "{text}: {policy}"
+        );
+    }
+    for (geometry, lacking) in [("3+1", "2 parity shards"), ("3+2", "room on 5 disks")] {
+        let policy = policy(geometry, 0).with_disks(2);
+        let placed = place(policy, policy.geometry, 1, &layout("4 4 4 4"), &[]).unwrap();
+        assert!(
+            !placed.full_policy && placed.missing.contains(lacking),
+            "{placed:?}"
+        );
+        assert_eq!(DiskShares::of(policy, &layout("4 4 4 4")).total_bytes(), 0);
+    }
 }
 
 #[test]

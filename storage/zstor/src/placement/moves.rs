@@ -4,6 +4,7 @@ use super::choose::{keep_or_none, missing, tree_with, unplaceable};
 use super::disks::{self, SizedBackend};
 use super::order::is_in_home_order;
 use super::tree::{Rules, Thresholds, Tree};
+use super::volume_policy::VolumePolicy;
 use super::{Candidate, Unplaceable};
 use crate::id::{BackendId, LocationName};
 use crate::policy::{Geometry, Policy};
@@ -42,7 +43,7 @@ pub fn moves(
 
 /// Like [`moves`], but gives each disk its share.
 pub fn repair(
-    policy: &Policy,
+    policy: impl Into<VolumePolicy>,
     geometry: Geometry,
     shard_bytes: u64,
     current: &[Option<BackendId>],
@@ -53,13 +54,14 @@ pub fn repair(
 
 /// Like [`repair`]. Where several shards could move, parity leaves the `home`, and data shards leave other locations.
 pub fn repair_in_home_order(
-    policy: &Policy,
+    policy: impl Into<VolumePolicy>,
     geometry: Geometry,
     shard_bytes: u64,
     current: &[Option<BackendId>],
     candidates: &[SizedBackend],
     home: Option<&LocationName>,
 ) -> Result<Moves, Unplaceable> {
+    let policy: &VolumePolicy = &policy.into();
     let current = &keep_or_none(geometry, current)?;
     let (mut tree, places) = tree_with(geometry, shard_bytes, candidates, current)?;
     let mut rules = tree

@@ -11,8 +11,9 @@
 use super::capacity::DiskShares;
 use super::disks::{self, SizedBackend};
 use super::fill::{Fill, rounded};
+use super::volume_policy::VolumePolicy;
 use crate::id::{BackendId, LocationName, NodeName};
-use crate::policy::{Geometry, Policy};
+use crate::policy::Geometry;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
@@ -179,7 +180,7 @@ impl Tree {
     /// another geometry are spread as far as possible instead.
     pub(super) fn follow_shares(
         &mut self,
-        policy: &Policy,
+        policy: &VolumePolicy,
         geometry: Geometry,
         candidates: &[SizedBackend],
         rules: &mut Rules,

@@ -9,8 +9,7 @@ use crate::plan::index::Index;
 use qsfs_types::api::{Intent, Volume};
 use qsfs_types::status::LossBudget;
 use qsfs_zstor::id::BackendId;
-use qsfs_zstor::internal::DiskShares;
-use qsfs_zstor::policy::Policy;
+use qsfs_zstor::internal::{DiskShares, VolumePolicy};
 
 /// Less than `1 / BLOCKED_PART` of the volume is not worth any moves.
 const BLOCKED_PART: u64 = 100;
@@ -36,7 +35,7 @@ pub(super) enum SpaceRole {
 /// How far a move that frees blocked space may go.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct StripeLimits {
-    pub(super) policy: Policy,
+    pub(super) policy: VolumePolicy,
     /// The most shards of a stripe on the disk that takes the shard.
     pub(super) shards_max: usize,
     /// What the largest volume survives. A change of it may allow moves that the last pass had to leave out.
@@ -47,7 +46,7 @@ pub(super) struct StripeLimits {
 #[derive(Debug, Default)]
 pub(super) struct BottleneckWatch {
     volume: Option<Volume>,
-    first_seen: Option<(Policy, Vec<(BackendId, u64)>)>,
+    first_seen: Option<(VolumePolicy, Vec<(BackendId, u64)>)>,
     has_layout_changed: bool,
 }
 
@@ -65,7 +64,7 @@ impl BottleneckWatch {
                 backend.intent == Intent::Serve && may_use(index, volume, backend.id)
             });
             let seen = (
-                volume.policy,
+                index.policy_of(volume),
                 Vec::from_iter(serving.map(|one| (one.id, one.capacity_bytes))),
             );
             self.has_layout_changed |= *self.first_seen.get_or_insert_with(|| seen.clone()) != seen;
@@ -75,7 +74,7 @@ impl BottleneckWatch {
 
     pub(super) fn assign_roles(&self, index: &Index, spaces: &mut [BackendSpace]) {
         let Some(volume) = &self.volume else { return };
-        let policy = volume.policy;
+        let policy = index.policy_of(volume);
         let sites = index.sites();
         let mut spaces = Vec::from_iter(spaces);
         spaces.retain(|space| may_use(index, volume, space.backend));
@@ -86,7 +85,7 @@ impl BottleneckWatch {
                     space.usable_bytes.saturating_sub(used(space)),
                 ))
             });
-            DiskShares::of(&policy, &Vec::from_iter(sized))
+            DiskShares::of(policy, &Vec::from_iter(sized))
         };
         let total_bytes = model(|space| space.other_bytes).free_bytes_within_limits();
         if total_bytes == 0 {

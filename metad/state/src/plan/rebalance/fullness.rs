@@ -93,10 +93,13 @@ impl BackendSpace {
     }
 
     /// Whether a moved shard of `bytes` fits. Moves must leave a reserve for pushes and repairs.
-    fn has_room_for(&self, bytes: u64) -> bool {
+    pub(super) fn has_room_for(&self, bytes: u64) -> bool {
         let reserve_bytes = (self.usable_bytes / 100 * SHORT_BELOW_PERCENT).max(ROOM_BYTES);
-        let free_bytes = self.usable_bytes.saturating_sub(self.occupied_bytes());
-        free_bytes >= bytes.saturating_add(reserve_bytes)
+        self.free_bytes() >= bytes.saturating_add(reserve_bytes)
+    }
+
+    pub(super) fn free_bytes(&self) -> u64 {
+        self.usable_bytes.saturating_sub(self.occupied_bytes())
     }
 
     /// Whether both are the same backend with the same capacity.
@@ -126,7 +129,9 @@ pub(super) fn keeps_tolerance(
     limits: Option<StripeLimits>,
 ) -> bool {
     let sites = index.sites();
-    let policy = index.volume(record.volume).map(|volume| volume.policy);
+    let policy = index
+        .volume(record.volume)
+        .map(|volume| index.policy_of(volume));
     let limits = limits.filter(|limits| {
         Some(limits.policy) == policy && limits.policy.geometry == record.geometry
     });
@@ -160,7 +165,7 @@ pub(super) fn keeps_tolerance(
     let after = placement::survival(&moved, sites, |_| true);
     let margin = |record: &EncodingRecord| policy.map(|policy| margin_of(record, &policy, sites));
     placement::survives_one_backend(&moved)
-        && policy.is_some_and(|policy| placement::holds(&policy, after))
+        && policy.is_some_and(|policy| placement::meets(&policy, after))
         && margin(&moved) >= margin(record)
         && before.zip(after).is_some_and(|(before, after)| {
             after.locations >= before.locations

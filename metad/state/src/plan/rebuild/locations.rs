@@ -128,8 +128,9 @@ impl JobSearch<'_> {
         let of_disks = Policy {
             survive_locations: 0,
             survive_nodes: 0,
-            ..*policy
-        };
+            ..**policy
+        }
+        .with_disks(policy.survive_disks);
         let search = JobSearch {
             safe_moves: &SafeMoves::new(index, &of_disks, record, None),
             ..*self
@@ -151,7 +152,7 @@ impl JobSearch<'_> {
         let survival = placement::survival(record, index.sites(), |_| true);
         let is_alone = survival.is_some_and(|survival| survival.backends == 0);
         let needs_repair = is_alone
-            || !placement::holds(policy, survival)
+            || !placement::meets(policy, survival)
             || self.health.iter().any(|one| one.needs_rebuild());
         let repair = match needs_repair {
             true => self.repair(volume, is_alone),

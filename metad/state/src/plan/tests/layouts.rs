@@ -15,7 +15,7 @@ use crate::testing::{MemoryCluster, VOLUME, record};
 use qsfs_types::api::{BackendAddress, BackendFacts, ClusterSettings, Mutation, VolumeSettings};
 use qsfs_types::internal::expected_shares;
 use qsfs_zstor::id::{BackendId, DatafileId, KeyId, Stream};
-use qsfs_zstor::internal::{DiskShares, SizedBackend, advised_policy, place};
+use qsfs_zstor::internal::{DiskShares, SizedBackend, VolumePolicy, advised_policy, place};
 use qsfs_zstor::placement::RequiredSurvival;
 use qsfs_zstor::policy::Policy;
 use qsfs_zstor::record::EncodingRecord;
@@ -135,6 +135,20 @@ impl FilledLayout {
         self.world.index.volume(VOLUME).unwrap().policy
     }
 
+    fn with_disks(&self) -> VolumePolicy {
+        let index = &self.world.index;
+        index.policy_of(index.volume(VOLUME).unwrap())
+    }
+
+    fn set_policy(&mut self, geometry: &str, disks: u32) {
+        self.world.mutate(Mutation::SetPolicyWithDisks {
+            volume: VOLUME,
+            policy: RequiredSurvival::default().with(geometry.parse().unwrap()),
+            disks,
+            locations: Vec::new(),
+        });
+    }
+
     fn sized(&self, id: BackendId) -> SizedBackend {
         let sites = self.world.index.sites();
         let backend = sites.backend(id).unwrap();
@@ -145,7 +159,10 @@ impl FilledLayout {
 
     fn df(&self) -> u64 {
         let backends = Vec::from_iter(self.world.index.backends());
-        expected_shares(&self.policy(), &backends, |backend| self.sized(backend.id)).free_bytes()
+        expected_shares(self.with_disks(), &backends, |backend| {
+            self.sized(backend.id)
+        })
+        .free_bytes()
     }
 
     fn stored_bytes(&self) -> u64 {
@@ -177,7 +194,7 @@ impl FilledLayout {
 
     /// Stores a datafile if it fits at full policy.
     fn push(&mut self) -> bool {
-        let policy = self.policy();
+        let policy = self.with_disks();
         let disks = Vec::from_iter(
             self.world
                 .index
@@ -186,7 +203,7 @@ impl FilledLayout {
         );
         // Pieces have headers.
         let placed = place(
-            &policy,
+            policy,
             policy.geometry,
             self.shard_bytes() / 1_000 * 1_001,
             &disks,
@@ -452,6 +469,53 @@ fn data_that_needs_all_remaining_disks_is_below_policy() {
     layout.dead.clear();
     layout.settle();
     assert_eq!(layout.world.index.health(VOLUME).below_policy, 0);
+}
+
+/// Such data met its policy, and stayed as it was, although the volume was said to survive the loss of two disks.
+#[test]
+fn data_that_was_pushed_while_disks_were_away_is_spread() {
+    let mut layout = at_one_home(&[2, 2, 2, 2]);
+    layout.set_policy("2+2", 1);
+    for _ in 0..4 {
+        layout.commit(&[1, 1, 2, 2]);
+        layout.commit(&[3, 3, 4, 4]);
+    }
+    let room_bytes = layout.df();
+    assert_eq!(layout.world.index.health(VOLUME).below_policy, 0);
+    layout.settle();
+    assert_eq!((layout.moves, layout.losable_disks()), (16, 2));
+    layout.settle();
+    assert_eq!((layout.moves, layout.df()), (16, room_bytes));
+}
+
+#[test]
+fn an_owner_can_demand_that_two_disks_may_fail() {
+    let below = |layout: &FilledLayout| layout.world.index.health(VOLUME).below_policy;
+    let mut layout = at_one_home(&[12, 12, 2, 2, 2]);
+    (0..8).for_each(|_| layout.commit(&[1, 1, 2, 2, 3]));
+    layout.settle();
+    assert_eq!((below(&layout), layout.moves), (0, 0));
+    layout.set_policy("3+2", 2);
+    assert_eq!(below(&layout), 8);
+    layout.settle();
+    assert_eq!((below(&layout), layout.losable_disks()), (0, 2));
+    layout.world.check_index();
+
+    let promised = layout.df() + layout.stored_bytes();
+    layout.fill_to(u64::MAX);
+    assert!(promised <= 6 * UNIT && promised - layout.stored_bytes() < UNIT / 4);
+    assert_eq!(layout.losable_disks(), 2);
+
+    // A program that knows no number of disks cannot lower it.
+    let weaker = layout.world.cluster.mutate(Mutation::SetPolicy {
+        volume: VOLUME,
+        policy: RequiredSurvival::default().with("4+1".parse().unwrap()),
+    });
+    assert!(weaker.unwrap_err().to_string().contains("disk=2"));
+    layout.dead.insert(5);
+    layout.step();
+    layout.step();
+    assert_eq!(below(&layout), layout.datafiles.len() as u64);
 }
 
 /// A node of an older version refuses such a policy when it applies the entry, so a newer node must do the same.

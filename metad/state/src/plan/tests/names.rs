@@ -49,6 +49,10 @@ fn only_journals_without_a_margin_are_widened_and_only_into_spare_room() {
     world.commit_journal(4, "1+3", &[1, 2, 5, 7]);
     assert_eq!(world.without_margin(), [2, 4]);
     assert_eq!(
+        world.index.health(VOLUME).journals_without_extra_parity(),
+        1
+    );
+    assert_eq!(
         [1, 2, 3, 4].map(|id| world.can_widen(id, 1 << 40)),
         [false, true, false, true]
     );

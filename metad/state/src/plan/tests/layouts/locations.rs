@@ -222,11 +222,11 @@ fn a_drain_moves_nothing_out_of_the_house() {
     let mut layout = FilledLayout::joined(&THREE_DISKS, "2+1");
     let sites = layout.world.index.sites();
     let volume = layout.world.index.volume(VOLUME).unwrap();
-    let refusal = sites.check_volume_can_spare(BackendId(1), volume, &layout.locations());
+    let refusal = sites.check_volume_can_spare(BackendId(1), (volume, 1), &layout.locations());
     assert!(refusal.unwrap_err().to_string().contains("--locations"));
     assert!(
         sites
-            .check_volume_can_spare(BackendId(4), volume, &layout.locations())
+            .check_volume_can_spare(BackendId(4), (volume, 1), &layout.locations())
             .is_ok()
     );
 
