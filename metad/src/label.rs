@@ -9,7 +9,7 @@ use crate::backup::key_path;
 use crate::state::State;
 use crate::state::kv::{Kv, KvError, MemoryKv, RowKey, prefix_end};
 use crate::state::records::{is_index_row, rows_with_index};
-use crate::state::row::{PAGE_ROWS, Table};
+use crate::state::row::{PAGE_ROWS, RecoverySource, Table};
 use crate::state_machine::{StateMachineError, snapshot};
 use futures::future::join_all;
 use qsfs_disk::atomic_file::{self, FileMode};
@@ -37,26 +37,6 @@ const PLACE: MessagePlace = MessagePlace {
     series: 0,
     number: 0,
 };
-/// The tables that a label contains. They are still needed after a recovery, and cannot be derived from the encoding
-/// records.
-const TABLES: [Table; 16] = [
-    Table::Agent,
-    Table::AgentName,
-    Table::Backend,
-    Table::Custody,
-    Table::Single,
-    Table::Client,
-    Table::FencedClient,
-    Table::RemovedVolume,
-    Table::Member,
-    Table::VolumeName,
-    Table::Volume,
-    Table::Tail,
-    Table::Recovery,
-    Table::KeyProof,
-    Table::AccessRule,
-    Table::StorageLimit,
-];
 
 /// Why a label or a stored backup cannot be written or read.
 #[derive(Debug, thiserror::Error)]
@@ -147,7 +127,7 @@ impl ClusterLabel {
     /// Creates a label from the replicated state. The new label lists no backups.
     pub(crate) fn new<K: Kv>(state: &State<K>, authority_key: Secret) -> Result<Self, KvError> {
         let mut rows = Vec::new();
-        for table in TABLES {
+        for table in Table::recovered_from(RecoverySource::Label) {
             let prefix = [table as u8];
             rows.extend(
                 state

@@ -17,9 +17,13 @@ use qsfs_zstor::record::EncodingRecord;
 use std::collections::BTreeSet;
 
 fn key(record: &EncodingRecord) -> RowKey {
+    key_of(record.volume, record.datafile)
+}
+
+fn key_of(volume: VolumeId, datafile: DatafileId) -> RowKey {
     Key::of(Table::AcceptedLoss)
-        .bytes(record.volume.as_bytes())
-        .number(record.datafile.0)
+        .bytes(volume.as_bytes())
+        .number(datafile.0)
         .done()
 }
 
@@ -60,13 +64,38 @@ pub(super) fn accept<K: Kv>(
             state.set_content_fault(&record, Some(ContentFault::Accepted))?;
         }
         if let Some(lost) = lost_backends(&record, &sites) {
-            state.count(&record, false)?;
-            state.put_row(key(&record), &lost);
-            state.count(&record, true)?;
-            state.changed_keys().records.insert((volume, *datafile));
+            put(state, &record, &lost)?;
         }
     }
     Ok(Applied::Done)
+}
+
+/// Accepts a loss again that was accepted in a backup, unless the present has the datafile.
+pub(super) fn import<K: Kv>(
+    state: &mut State<K>,
+    backup: &State<impl Kv>,
+    (volume, datafile): (VolumeId, DatafileId),
+) -> Result<(), KvError> {
+    if let Some(lost) = backup.row::<BTreeSet<BackendId>>(&key_of(volume, datafile))?
+        && let Some(record) = state.record(volume, datafile)?
+        && !state.is_present(&record)?
+    {
+        put(state, &record, &lost)?;
+    }
+    Ok(())
+}
+
+fn put<K: Kv>(
+    state: &mut State<K>,
+    record: &EncodingRecord,
+    lost: &BTreeSet<BackendId>,
+) -> Result<(), KvError> {
+    state.count(record, false)?;
+    state.put_row(key(record), lost);
+    state.count(record, true)?;
+    let name = (record.volume, record.datafile);
+    state.changed_keys().records.insert(name);
+    Ok(())
 }
 
 impl<K: Kv> State<K> {

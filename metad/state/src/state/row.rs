@@ -15,90 +15,176 @@ pub const ROW_VERSION: u8 = 1;
 /// Rows read at once when walking through a table.
 pub const PAGE_ROWS: usize = 512;
 
-/// The first byte of every key.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-#[repr(u8)]
-pub enum Table {
-    /// `agent id -> Agent`.
-    Agent = b'a',
-    /// `location 0 node -> agent id`.
-    AgentName = b'A',
-    /// `backend id -> Backend`.
-    Backend = b'b',
-    /// `backend id -> BackendLoad`.
-    BackendLoad = b'B',
-    /// Rows that exist once: settings, cluster, id counters, log time, rot counters.
-    Single = b'c',
-    /// `name -> KnownClient`.
-    Client = b'C',
-    /// `name -> name`: the fenced clients.
-    FencedClient = b'F',
-    /// `volume id -> ()`: deleted volumes that still have records.
-    DeletingVolume = b'D',
-    /// `client, session, sequence -> Outcome`.
-    Answer = b'e',
-    /// `client, session -> SessionRow`.
-    Session = b'E',
-    /// `backend, volume, datafile, shard -> ()`.
-    RecordByBackend = b'i',
-    /// `volume id -> RemovedVolume`: removed volumes that can be brought back.
-    RemovedVolume = b'R',
-    /// `metad id -> MemberRow`.
-    Member = b'm',
-    /// `volume name -> volume id`.
-    VolumeName = b'n',
-    /// `volume, datafile -> EncodingRecord`.
-    Record = b'r',
-    /// `token hash -> Token`.
-    Token = b't',
-    /// `volume, datafile, salt -> Tombstone`.
-    Tombstone = b'd',
-    /// `backend, due, volume, datafile, salt, shard -> ()`.
-    TombstoneDue = b'u',
-    /// `volume id -> Volume`.
-    Volume = b'v',
-    /// `volume id -> VolumeTotals`.
-    VolumeTotals = b'V',
-    /// `volume id -> VolumeTail`.
-    Tail = b'T',
-    /// `volume id -> VolumeRecovery`.
-    Recovery = b'Y',
-    /// `volume id -> list of StrandedReport`.
-    Stranded = b'S',
-    /// `volume id -> VolumeRetention`.
-    Retention = b'H',
-    /// `volume, number -> RetainedState`.
-    RetainedState = b'h',
-    /// `volume, datafile -> Lifetime`: the states to which a record belongs.
-    Lifetime = b'l',
-    /// `volume, number of the first state without the datafile, datafile -> ()`: records that only retention holds.
-    Held = b'x',
-    /// `number -> AuditEvent`.
-    Audit = b'L',
-    /// `volume id -> epoch, name`: the certificate that got the newest lease.
-    LeaseHolder = b'W',
-    /// `volume id -> KeyProofs`.
-    KeyProof = b'K',
-    /// `token hash -> TokenScope`: the tokens for one volume.
-    TokenScope = b'k',
-    /// `volume, name -> Secret`: the access rules of S3 gateways.
-    AccessRule = b'G',
-    /// `volume id -> StorageLimit`.
-    StorageLimit = b'Q',
-    /// `backend id -> Custody`: who has proven to have the disk of a backend.
-    Custody = b'P',
-    /// `volume id -> list of MirrorReport`.
-    Mirror = b'M',
-    /// `volume id -> PushLog`, and `volume, position -> PushEntry`.
-    PushLog = b'p',
-    /// `volume, datafile, salt -> EncodingRecord`: what the losing side of a takeover has pushed.
-    StrandedStripe = b's',
-    /// `volume, datafile -> set of backend ids`: held records whose loss was accepted, with their lost backends.
-    AcceptedLoss = b'z',
-    /// `backend, place in a ring -> DatafileSpan`: the datafiles of which a backend has last got shards.
-    RecentStore = b'w',
-    /// `volume, datafile -> ContentFault`: damage that has got into a stripe before its hashes.
-    ContentFault = b'f',
+/// Declares the tables together with a list of them, which therefore cannot lack one.
+macro_rules! tables {
+    ($(#[$attribute:meta])* pub enum Table { $($(#[$doc:meta])* $name:ident = $byte:literal,)* }) => {
+        $(#[$attribute])*
+        pub enum Table { $($(#[$doc])* $name = $byte,)* }
+
+        impl Table {
+            const ALL: &[Self] = &[$(Self::$name),*];
+        }
+    };
+}
+
+tables! {
+    /// The first byte of every key.
+    #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+    #[repr(u8)]
+    pub enum Table {
+        /// `agent id -> Agent`.
+        Agent = b'a',
+        /// `location 0 node -> agent id`.
+        AgentName = b'A',
+        /// `backend id -> Backend`.
+        Backend = b'b',
+        /// `backend id -> BackendLoad`.
+        BackendLoad = b'B',
+        /// Rows that exist once: settings, cluster, id counters, log time, rot counters.
+        Single = b'c',
+        /// `name -> KnownClient`.
+        Client = b'C',
+        /// `name -> name`: the fenced clients.
+        FencedClient = b'F',
+        /// `volume id -> ()`: deleted volumes that still have records.
+        DeletingVolume = b'D',
+        /// `client, session, sequence -> Outcome`.
+        Answer = b'e',
+        /// `client, session -> SessionRow`.
+        Session = b'E',
+        /// `backend, volume, datafile, shard -> ()`.
+        RecordByBackend = b'i',
+        /// `volume id -> RemovedVolume`: removed volumes that can be brought back.
+        RemovedVolume = b'R',
+        /// `metad id -> MemberRow`.
+        Member = b'm',
+        /// `volume name -> volume id`.
+        VolumeName = b'n',
+        /// `volume, datafile -> EncodingRecord`.
+        Record = b'r',
+        /// `token hash -> Token`.
+        Token = b't',
+        /// `volume, datafile, salt -> Tombstone`.
+        Tombstone = b'd',
+        /// `backend, due, volume, datafile, salt, shard -> ()`.
+        TombstoneDue = b'u',
+        /// `volume id -> Volume`.
+        Volume = b'v',
+        /// `volume id -> VolumeTotals`.
+        VolumeTotals = b'V',
+        /// `volume id -> VolumeTail`.
+        Tail = b'T',
+        /// `volume id -> VolumeRecovery`.
+        Recovery = b'Y',
+        /// `volume id -> list of StrandedReport`.
+        Stranded = b'S',
+        /// `volume id -> VolumeRetention`.
+        Retention = b'H',
+        /// `volume, number -> RetainedState`.
+        RetainedState = b'h',
+        /// `volume, datafile -> Lifetime`: the states to which a record belongs.
+        Lifetime = b'l',
+        /// `volume, number of the first state without the datafile, datafile -> ()`: records that only retention holds.
+        Held = b'x',
+        /// `number -> AuditEvent`.
+        Audit = b'L',
+        /// `volume id -> epoch, name`: the certificate that got the newest lease.
+        LeaseHolder = b'W',
+        /// `volume id -> KeyProofs`.
+        KeyProof = b'K',
+        /// `token hash -> TokenScope`: the tokens for one volume.
+        TokenScope = b'k',
+        /// `volume, name -> Secret`: the access rules of S3 gateways.
+        AccessRule = b'G',
+        /// `volume id -> StorageLimit`.
+        StorageLimit = b'Q',
+        /// `backend id -> Custody`: who has proven to have the disk of a backend.
+        Custody = b'P',
+        /// `volume id -> list of MirrorReport`.
+        Mirror = b'M',
+        /// `volume id -> PushLog`, and `volume, position -> PushEntry`.
+        PushLog = b'p',
+        /// `volume, datafile, salt -> EncodingRecord`: what the losing side of a takeover has pushed.
+        StrandedStripe = b's',
+        /// `volume, datafile -> set of backend ids`: held records whose loss was accepted, with their lost backends.
+        AcceptedLoss = b'z',
+        /// `backend, place in a ring -> DatafileSpan`: the datafiles of which a backend has last got shards.
+        RecentStore = b'w',
+        /// `volume, datafile -> ContentFault`: damage that has got into a stripe before its hashes.
+        ContentFault = b'f',
+    }
+}
+
+/// From where a recovery from the backends gets the rows of a table.
+#[doc(hidden)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum RecoverySource {
+    /// The label of the cluster has them.
+    Label,
+    /// They come from the newest stored backup, for each volume whose history is recovered.
+    History,
+    /// They all come from the newest stored backup.
+    Backup,
+    /// They follow from the stripes that are found.
+    Stripes,
+    /// They are not kept.
+    Nowhere,
+}
+
+impl Table {
+    const fn recovery_source(self) -> RecoverySource {
+        match self {
+            Self::Agent
+            | Self::AgentName
+            | Self::Backend
+            | Self::Custody
+            | Self::Single
+            | Self::Client
+            | Self::FencedClient
+            | Self::RemovedVolume
+            | Self::Member
+            | Self::VolumeName
+            | Self::Volume
+            | Self::Tail
+            | Self::Recovery
+            | Self::KeyProof
+            | Self::AccessRule
+            | Self::StorageLimit => RecoverySource::Label,
+            Self::Retention
+            | Self::RetainedState
+            | Self::Lifetime
+            | Self::Held
+            | Self::AcceptedLoss => RecoverySource::History,
+            Self::Audit => RecoverySource::Backup,
+            Self::Record
+            | Self::RecordByBackend
+            | Self::BackendLoad
+            | Self::VolumeTotals
+            | Self::StrandedStripe => RecoverySource::Stripes,
+            // These describe work in progress, which ends with the lost cluster.
+            Self::Answer
+            | Self::Session
+            | Self::Token
+            | Self::TokenScope
+            | Self::LeaseHolder
+            | Self::DeletingVolume
+            | Self::Tombstone
+            | Self::TombstoneDue
+            | Self::PushLog
+            | Self::RecentStore
+            // Clients and copiers report these again.
+            | Self::Stranded
+            | Self::Mirror
+            | Self::ContentFault => RecoverySource::Nowhere,
+        }
+    }
+
+    /// The tables that a recovery gets from this source.
+    #[doc(hidden)]
+    pub fn recovered_from(source: RecoverySource) -> impl Iterator<Item = Self> {
+        let all = Self::ALL.iter().copied();
+        all.filter(move |table| table.recovery_source() == source)
+    }
 }
 
 /// A key under construction.

@@ -16,9 +16,9 @@ mod tests;
 use super::renumbering::Renumbering;
 use super::{STATES_PER_RETENTION, VolumeRetention, delete, key, lifetime, note, prefix, rollback};
 use crate::state::kv::{Kv, KvError, MemoryKv, Pair, RowKey, prefix_end};
-use crate::state::row::{PAGE_ROWS, Table, encode};
+use crate::state::row::{PAGE_ROWS, RecoverySource, Table, encode};
 use crate::state::settings::single;
-use crate::state::{State, volumes};
+use crate::state::{State, accepted_losses, required_disks, volumes};
 use qsfs_types::api::{Head, RetainedState, Volume};
 use qsfs_types::internal::BreakKind;
 use qsfs_zstor::id::{DatafileId, Epoch, Salt, Stream, VolumeId};
@@ -29,14 +29,6 @@ use std::collections::{BTreeMap, BTreeSet};
 /// Maximum number of states of a volume, and of its rollbacks, that the label lists. The label is written often, and
 /// older states are in the backups.
 const OUTLINE_STATES_MAX: usize = 100;
-
-/// The tables that hold the retention of a volume.
-const TABLES: [Table; 4] = [
-    Table::Retention,
-    Table::RetainedState,
-    Table::Lifetime,
-    Table::Held,
-];
 
 /// The key and the value of a row, as the label stores them.
 pub type LabelRow = (Vec<u8>, Vec<u8>);
@@ -143,16 +135,10 @@ pub fn state_of(volume: &Volume, time_ms: u64) -> RetainedState {
 
 /// Whether [`KnownHistory::read`] or the import of a [`RecoveredVolume`] needs this row of a backup.
 pub fn needs_row(key: &[u8]) -> bool {
-    let others = [
-        Table::Single,
-        Table::Volume,
-        Table::RemovedVolume,
-        Table::Audit,
-    ];
-    TABLES
-        .iter()
-        .chain(&others)
-        .any(|table| key.first() == Some(&(*table as u8)))
+    Table::recovered_from(RecoverySource::History)
+        .chain(Table::recovered_from(RecoverySource::Backup))
+        .chain([Table::Single, Table::Volume, Table::RemovedVolume])
+        .any(|table| key.first() == Some(&(table as u8)))
 }
 
 /// A volume with retention as a backup has it.
@@ -370,7 +356,8 @@ pub fn import(
         volume.import(kv, &backup)?;
     }
     kv.commit([(outlines_key(), None)]);
-    copy_rows(kv, &backup, &[Table::Audit as u8])
+    Table::recovered_from(RecoverySource::Backup)
+        .try_for_each(|table| copy_rows(kv, &backup, &[table as u8]))
 }
 
 impl RecoveredVolume {
@@ -382,8 +369,22 @@ impl RecoveredVolume {
                     .try_for_each(|datafile| self.add(state, *datafile))
             })?;
         }
-        for table in TABLES {
+        // Accepted losses change the loads of the backends, and need the lifetimes.
+        let tables = Table::recovered_from(RecoverySource::History);
+        for table in tables.filter(|table| *table != Table::AcceptedLoss) {
             copy_rows(kv, backup, &prefix(table, id).done())?;
+        }
+        for page in self.backed_up.chunks(PAGE_ROWS) {
+            change(kv, |state| {
+                page.iter().try_for_each(|datafile| {
+                    accepted_losses::import(state, backup, (id, *datafile))
+                })
+            })?;
+        }
+        // The label lacks this row if the volume was deleted after the backup.
+        let disks_key = required_disks::key(id);
+        if !State::new(&*kv).has(&disks_key)? {
+            copy_rows(kv, backup, &disks_key)?;
         }
         let first_unknown = backup.retention_row(id)?.map_or(0, |row| row.next);
         if let Some(volume) = backup.kept_volume(id)? {

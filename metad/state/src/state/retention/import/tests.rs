@@ -7,6 +7,7 @@ use crate::state::command::Command;
 use crate::state::retention::RecordView;
 use crate::testing::{MemoryCluster, VOLUME, record};
 use qsfs_types::api::{Head, Mutation};
+use qsfs_zstor::id::BackendId;
 
 const RETAIN_MS: u64 = 600_000;
 
@@ -154,4 +155,56 @@ fn a_backup_of_any_age_leads_to_the_same_states_and_sums() {
         }
         assert!(!state.has(&outlines_key()).unwrap());
     }
+}
+
+/// The status asked again for losses that the owner had accepted, and their backends could not be retired.
+#[test]
+fn an_accepted_loss_is_kept_unless_the_present_has_the_datafile_again() {
+    let mut cluster = MemoryCluster::new();
+    let retain = Mutation::SetRetention {
+        volume: VOLUME,
+        retain_ms: RETAIN_MS,
+    };
+    cluster.mutate(retain).unwrap();
+    push(&mut cluster, 10, &[]);
+    push(&mut cluster, 100, &[10, 11]);
+    for backend in [1, 2, 3].map(BackendId) {
+        cluster
+            .mutate(Mutation::GiveUpBackend {
+                backend,
+                drain: false,
+            })
+            .unwrap();
+    }
+    let accept = Mutation::AcceptLoss {
+        volume: VOLUME,
+        epoch: cluster.state().volume(VOLUME).unwrap().unwrap().epoch,
+        datafiles: vec![DatafileId(10)],
+    };
+    cluster.mutate(accept).unwrap();
+    let mut backup = MemoryKv::default();
+    let rows = cluster.kv.rows().iter();
+    let rows = rows.filter(|(key, _)| needs_row(key) || key[0] == Table::Record as u8);
+    backup.commit(rows.map(|(key, value)| (key.clone(), Some(value.clone()))));
+    let summary = |kv: &MemoryKv| {
+        let state = State::new(kv);
+        let record = state.record(VOLUME, DatafileId(10)).unwrap().unwrap();
+        (
+            state.accepted_loss(&record).unwrap().is_some(),
+            [1, 4].map(|id| state.backend_load(BackendId(id)).unwrap().shards),
+        )
+    };
+    assert_eq!(summary(&cluster.kv), (true, [3, 4]));
+    assert_eq!(summary(&recover(&backup, &cluster.kv)), (true, [3, 4]));
+
+    let roll_back = Mutation::RollBack {
+        volume: VOLUME,
+        state: 1,
+        takeover: true,
+    };
+    cluster.mutate(roll_back).unwrap();
+    cluster.now_ms += 2_000;
+    push(&mut cluster, 50, &[11]);
+    assert_eq!(summary(&cluster.kv), (false, [6, 6]));
+    assert_eq!(summary(&recover(&backup, &cluster.kv)), (false, [6, 6]));
 }
