@@ -24,6 +24,10 @@ const LOW_PART: u64 = 8;
 const NEARLY_FULL_PART: u64 = 32;
 /// A write that waits for space is repeated more often than this.
 const WAITING_FOR: Duration = Duration::from_secs(3);
+/// Writes stop waiting for compaction when nothing has been pushed for this long. They would fail after twice as long.
+const COMPACTION_PATIENCE: Duration = Duration::from_secs(30);
+/// They also stop after this long without room, because the pushes may not be those of compaction.
+const COMPACTION_WAIT_MAX: Duration = Duration::from_secs(600);
 
 /// The last write that was refused although room can be made, until it is accepted or given up.
 #[derive(Debug, Default)]
@@ -43,6 +47,62 @@ impl WaitingWrite {
     pub(crate) fn bytes(&self) -> Option<u64> {
         let (at, bytes) = (*self.0.lock())?;
         (at.elapsed() < WAITING_FOR).then_some(bytes)
+    }
+}
+
+/// Decides whether a write waits that the disks would take, but only below the policy, while deleted data takes the
+/// room at the policy. The write goes on if that room does not return.
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum CompactionWait {
+    /// No write waits.
+    #[default]
+    Idle,
+    /// At this time, compaction had nothing to offer.
+    Useless(Instant),
+    Waiting {
+        begun: Instant,
+        /// When the wait began, or something was last pushed.
+        progressed: Instant,
+        /// When a write last asked.
+        asked: Instant,
+    },
+    /// Compaction was too slow. That was last confirmed at this time, and holds until it has nothing to offer.
+    GivenUp(Instant),
+}
+
+impl CompactionWait {
+    /// Whether a write may go on without a new calculation of the room.
+    pub(crate) fn lets_pass(self, now: Instant) -> bool {
+        matches!(self, Self::Useless(at) | Self::GivenUp(at) if now - at < RECALCULATE_AFTER)
+    }
+
+    /// Notes a write that has no room at the policy, and returns whether it must wait.
+    pub(crate) fn must_wait(&mut self, room_returns: bool, is_pushing: bool, now: Instant) -> bool {
+        *self = match *self {
+            _ if !room_returns => Self::Useless(now),
+            Self::GivenUp(_) => Self::GivenUp(now),
+            Self::Waiting {
+                begun,
+                progressed,
+                asked,
+            } if now - asked < WAITING_FOR => {
+                let progressed = if is_pushing { now } else { progressed };
+                match now - progressed < COMPACTION_PATIENCE && now - begun < COMPACTION_WAIT_MAX {
+                    true => Self::Waiting {
+                        begun,
+                        progressed,
+                        asked: now,
+                    },
+                    false => Self::GivenUp(now),
+                }
+            }
+            _ => Self::Waiting {
+                begun: now,
+                progressed: now,
+                asked: now,
+            },
+        };
+        matches!(self, Self::Waiting { .. })
     }
 }
 
@@ -167,6 +227,28 @@ mod tests {
             left_bytes: 19 << 20,
         };
         assert!(space.reserve_bytes(64 << 20) < space.total_bytes / 2);
+    }
+
+    #[test]
+    fn writes_wait_for_compaction_only_while_it_makes_progress() {
+        let start = Instant::now();
+        let mut wait = CompactionWait::default();
+        let mut ask = |second, room_returns, is_pushing| {
+            wait.must_wait(
+                room_returns,
+                is_pushing,
+                start + Duration::from_secs(second),
+            )
+        };
+        assert!((0..100).all(|second| ask(second, true, true)));
+        assert!((100..129).all(|second| ask(second, true, false)));
+        assert!(!ask(129, true, false));
+        assert!(!ask(130, true, true), "these are the pushes of the writes");
+        assert!(!ask(131, false, true));
+        assert!(ask(132, true, false), "more was deleted");
+        assert!(ask(500, true, false), "the former write has gone");
+        assert!((501..1100).all(|second| ask(second, true, true)));
+        assert!(!ask(1100, true, true), "the pushes free nothing");
     }
 
     #[test]

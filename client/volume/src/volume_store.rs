@@ -5,7 +5,9 @@ use crate::cache::Cache;
 use crate::cache::read_cache::ReadCache;
 use crate::fetch::{FetchUnit, Fetcher};
 use crate::push::committed_data::{CommittedData, DatafileSize};
-use crate::space_check::{SpaceCheck, SpaceClaim, VolumeSpace, WaitingWrite, reserve_bytes, scale};
+use crate::space_check::{
+    CompactionWait, SpaceCheck, SpaceClaim, VolumeSpace, WaitingWrite, reserve_bytes, scale,
+};
 use crate::store::LocalStore;
 use crate::tail::progress::TailProgress;
 use bytes::Bytes;
@@ -17,13 +19,15 @@ use qsfs_fs::store_api::{Capacity, DataExtent, Quota, Store, StoreError};
 use qsfs_link::Class;
 use qsfs_proto::api::{FsyncMode, Retention};
 use qsfs_zstor::id::DatafileId;
+use qsfs_zstor::internal::DiskShares;
 use qsfs_zstor::placement::RequiredSurvival;
 use qsfs_zstor::policy::{Geometry, Policy};
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tokio::runtime::Handle;
 
 /// What a volume stores.
@@ -52,6 +56,9 @@ pub struct VolumeStore {
     contents: OnceLock<VolumeContents>,
     runtime: Handle,
     space_check: SpaceCheck,
+    /// Counts the room at full policy as `space_check` counts all room.
+    policy_check: SpaceCheck,
+    compaction_wait: Mutex<CompactionWait>,
     waiting_write: WaitingWrite,
     dead_since: Mutex<DeadBytes>,
     pub(crate) tail: Arc<TailProgress>,
@@ -149,6 +156,8 @@ impl VolumeStore {
             contents: OnceLock::new(),
             runtime,
             space_check: SpaceCheck::default(),
+            policy_check: SpaceCheck::default(),
+            compaction_wait: Mutex::default(),
             waiting_write: WaitingWrite::default(),
             dead_since: Mutex::default(),
             tail: Arc::default(),
@@ -163,9 +172,17 @@ impl VolumeStore {
     /// Returns the space at full policy once pending deletions are done and `dead_bytes` are freed. Writes are accepted
     /// up to [`Self::space`], which is more if locations are uneven. `None` if the disks cannot meet the policy.
     pub(crate) fn space_at_policy(&self, dead_bytes: u64) -> Option<VolumeSpace> {
+        self.space_by_model(dead_bytes, |policy| self.backends.shares(policy))
+    }
+
+    fn space_by_model(
+        &self,
+        dead_bytes: u64,
+        model: impl FnOnce(&Policy) -> DiskShares,
+    ) -> Option<VolumeSpace> {
         let unpushed_bytes = self.local.unpushed_bytes();
         let policy = *self.policy.lock();
-        let shares = self.backends.shares(&policy);
+        let shares = model(&policy);
         let total_bytes = Some(shares.total_bytes()).filter(|bytes| *bytes > 0)?;
         let stored_bytes = self
             .contents
@@ -407,10 +424,41 @@ impl VolumeStore {
         match self.space_check.admit(bytes, left) {
             true => {
                 self.waiting_write.note_ended(bytes);
-                Ok(())
+                self.wait_for_compaction(bytes)
             }
             false => Err(self.refuse_write(bytes)),
         }
+    }
+
+    /// Holds a write back that `df` has offered room for, while deleted data still takes that room. Uneven disks would
+    /// accept the write below the policy, and then the copies of compaction too.
+    fn wait_for_compaction(&self, bytes: u64) -> Result<(), StoreError> {
+        let now = Instant::now();
+        if self.compaction_wait.lock().lets_pass(now) {
+            return Ok(());
+        }
+        let as_it_is = |policy: &Policy| self.backends.shares_after(policy, &BTreeMap::new());
+        let left = || self.space_by_model(0, as_it_is).map(|room| room.left_bytes);
+        if self.policy_check.admit(bytes, left) {
+            *self.compaction_wait.lock() = CompactionWait::Idle;
+            return Ok(());
+        }
+        // Compaction may leave some dead data in place, and waits while a location is absent.
+        let least_bytes = bytes.saturating_add(reserve_bytes(self.file_bytes()));
+        let room_returns = !self.is_any_location_absent()
+            && self
+                .space()
+                .is_some_and(|accepted| self.offered_bytes(accepted) >= least_bytes);
+        let is_pushing = self.local.backlog().room_is_coming();
+        if !self
+            .compaction_wait
+            .lock()
+            .must_wait(room_returns, is_pushing, now)
+        {
+            return Ok(());
+        }
+        self.local.ask_for_room();
+        Err(StoreError::SpaceReturns(SPACE_RETURNS))
     }
 
     /// Returns the room that the backends must have before a waiting write or a blocked push can go on, or 0. metad

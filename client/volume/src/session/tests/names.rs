@@ -83,6 +83,42 @@ async fn contents_leave_the_reserve_for_names_and_a_waiting_write_is_reported() 
     session.stop().await;
 }
 
+/// `df` offered the room of deleted data, and the larger home took writes before the smaller one had got it back.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_write_waits_for_the_room_of_deleted_data_at_the_smaller_home() {
+    const MIB: u64 = 1 << 20;
+    let cluster = FakeCluster::new("1+1", 1, 1);
+    let temp = tempfile::tempdir().unwrap();
+    let session = begin(&cluster, temp.path()).await;
+    let store = &session.mount.compaction.volume_store;
+    // These are the MiB that each disk of the second home has free, and is deleting. A volume keeps 256 MiB free.
+    let report = async |free, deleting| {
+        report_free(&cluster, &session, |id| BackendFacts {
+            free_bytes: if id > 2 { free * MIB } else { 1 << 40 },
+            deleting_bytes: if id > 2 { deleting * MIB } else { 0 },
+            ..BackendFacts::default()
+        })
+        .await;
+    };
+    let waits = |bytes| match store.admit(bytes) {
+        Ok(()) => false,
+        Err(error) => {
+            assert!(matches!(
+                error,
+                qsfs_fs::store_api::StoreError::SpaceReturns(_)
+            ));
+            true
+        }
+    };
+    report(128, 100).await;
+    assert!(waits(100 * MIB));
+    report(228, 0).await;
+    assert!(!waits(150 * MIB));
+    report(128, 0).await;
+    assert!(!waits(100 * MIB), "`df` has not offered this");
+    session.stop().await;
+}
+
 /// Contents that were acknowledged before other programs filled a disk blocked the journals of all later deletions.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn acknowledged_contents_are_pushed_to_the_last_backend_with_room() {
