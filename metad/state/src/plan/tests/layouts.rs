@@ -140,7 +140,7 @@ impl FilledLayout {
         index.policy_of(index.volume(VOLUME).unwrap())
     }
 
-    fn set_policy(&mut self, geometry: &str, disks: u32) {
+    fn set_disks(&mut self, geometry: &str, disks: u32) {
         self.world.mutate(Mutation::SetPolicyWithDisks {
             volume: VOLUME,
             policy: RequiredSurvival::default().with(geometry.parse().unwrap()),
@@ -475,7 +475,7 @@ fn data_that_needs_all_remaining_disks_is_below_policy() {
 #[test]
 fn data_that_was_pushed_while_disks_were_away_is_spread() {
     let mut layout = at_one_home(&[2, 2, 2, 2]);
-    layout.set_policy("2+2", 1);
+    layout.set_disks("2+2", 1);
     for _ in 0..4 {
         layout.commit(&[1, 1, 2, 2]);
         layout.commit(&[3, 3, 4, 4]);
@@ -495,7 +495,7 @@ fn an_owner_can_demand_that_two_disks_may_fail() {
     (0..8).for_each(|_| layout.commit(&[1, 1, 2, 2, 3]));
     layout.settle();
     assert_eq!((below(&layout), layout.moves), (0, 0));
-    layout.set_policy("3+2", 2);
+    layout.set_disks("3+2", 2);
     assert_eq!(below(&layout), 8);
     layout.settle();
     assert_eq!((below(&layout), layout.losable_disks()), (0, 2));

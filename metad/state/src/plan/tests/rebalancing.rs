@@ -248,11 +248,14 @@ impl UnevenWorld {
                 job: job.clone(),
             };
             self.world.carry_out(decision);
+            let before = self.survival(&job.record);
+            let disks = |record: &EncodingRecord| placement::per_backend(record).len();
+            let spreads = before[2] < self.shares().losable_disks()
+                && disks(&self.world.get(datafile.0)) > disks(&job.record);
             assert!(
-                self.unevenness() < unevenness || self.room() > room,
+                self.unevenness() < unevenness || self.room() > room || spreads,
                 "{job:?} gains nothing"
             );
-            let before = self.survival(&job.record);
             let after = self.survival(&self.world.get(datafile.0));
             assert!((0..3).all(|kind| after[kind] >= before[kind]), "{job:?}");
             self.swapped.push(*job);
@@ -524,7 +527,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 48, rng_seed: RngSeed::Fixed(35), ..ProptestConfig::default() })]
 
     /// [`UnevenWorld::advance_jobs`] checks that no move lowers what a datafile survives, and that every move makes the
-    /// backends more even or makes room for more data.
+    /// backends more even, makes room for more data, or spreads a datafile that is weaker than new ones.
     #[test]
     fn backends_end_within_ten_points_where_the_policy_allows(
         capacities_mib in prop::collection::vec(1_000u64..4_000, 8),

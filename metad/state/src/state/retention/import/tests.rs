@@ -6,7 +6,7 @@ use super::*;
 use crate::state::command::Command;
 use crate::state::retention::RecordView;
 use crate::testing::{MemoryCluster, VOLUME, record};
-use qsfs_types::api::{Head, Mutation};
+use qsfs_types::api::{Head, Mutation, Verdict};
 use qsfs_zstor::id::BackendId;
 
 const RETAIN_MS: u64 = 600_000;
@@ -168,14 +168,8 @@ fn an_accepted_loss_is_kept_unless_the_present_has_the_datafile_again() {
     cluster.mutate(retain).unwrap();
     push(&mut cluster, 10, &[]);
     push(&mut cluster, 100, &[10, 11]);
-    for backend in [1, 2, 3].map(BackendId) {
-        cluster
-            .mutate(Mutation::GiveUpBackend {
-                backend,
-                drain: false,
-            })
-            .unwrap();
-    }
+    let lost = [1, 2, 3].map(|id| (BackendId(id), Verdict::Lost));
+    cluster.internal(Command::SetVerdicts(lost.into())).unwrap();
     let accept = Mutation::AcceptLoss {
         volume: VOLUME,
         epoch: cluster.state().volume(VOLUME).unwrap().unwrap().epoch,
