@@ -309,7 +309,7 @@ impl QsfsCommand {
             | Self::Token(_)
             | Self::Client(ClientCommand::List { .. } | ClientCommand::Fence { .. })
             | Self::Volume(_)
-            | Self::S3(S3Command::Key(_))
+            | Self::S3(S3Command::Key(_) | S3Command::Confirm(_))
             | Self::Snapshot(_)
             | Self::History(_)
             | Self::Audit(_)

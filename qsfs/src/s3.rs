@@ -1,5 +1,6 @@
-//! `qsfs s3`: serve a volume over S3, and manage the access keys.
+//! `qsfs s3`: serve a volume over S3, manage the access keys, and confirm what is suspended.
 
+mod confirm;
 mod key;
 mod serve;
 
@@ -18,12 +19,15 @@ pub(crate) enum S3Command {
     /// Create, list and remove access keys
     #[command(subcommand)]
     Key(key::AccessKeyCommand),
+    /// List and confirm the public access and the lifecycle rules that are suspended after a restore or a recovery
+    Confirm(confirm::ConfirmArguments),
 }
 
 pub(crate) async fn run(command: S3Command, cluster: &ClusterChoice) -> anyhow::Result<()> {
     match command {
         S3Command::Serve(arguments) => serve::run(*arguments, cluster).await,
         S3Command::Key(command) => key::run(command, cluster).await,
+        S3Command::Confirm(arguments) => confirm::run(arguments, cluster).await,
     }
 }
 

@@ -293,8 +293,14 @@ impl VolumeAccess {
             ));
         }
         let name = name.to_owned();
-        let restore = async |session: &Session| session.restore_snapshot(name).await;
-        let before = self.open(cluster, false, restore).await?;
+        let restore = async |session: &Session| session.restore_and_compare(name).await;
+        let (before, is_suspended) = self.open(cluster, false, restore).await?;
+        if is_suspended {
+            crate::output::notice(&format!(
+                "S3 gateways suspend the public access and the lifecycle rules that this restore has touched; check \
+                 them with `qsfs s3 confirm {volume}`"
+            ));
+        }
         print(&format!(
             "restored; the state from before is snapshot {before}\n"
         ))

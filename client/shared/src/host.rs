@@ -105,8 +105,15 @@ pub trait AccessRules: Send + Sync {
     /// Reads the rules for these subjects. A rule that was not set is empty.
     async fn get(&self, subjects: &[String]) -> Result<Vec<Secret>, MetadError>;
 
-    /// Sets a rule durably. Returns false if the cluster cannot store it.
+    /// Sets a rule durably. Returns false if metad is too old to have rules. A volume that has reached its limit of
+    /// rules gets [`MetadError::Denied`].
     async fn set(&self, subject: &str, rule: Secret) -> Result<bool, MetadError>;
+
+    /// Reads the breaks of the volume.
+    async fn breaks(&self) -> Result<qsfs_types::internal::VolumeBreaks, MetadError>;
+
+    /// Returns the newest known epoch of the volume, without asking metad.
+    fn newest_epoch(&self) -> Epoch;
 }
 
 /// The volume of one shared mount, and its way to the other mounts.

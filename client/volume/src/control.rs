@@ -167,6 +167,12 @@ pub enum Request {
     /// List the snapshots and their settings, without measuring sizes.
     #[doc(hidden)]
     SnapshotSettings,
+    /// List the public access and the lifecycle rules that S3 gateways suspend, and confirm them if asked to.
+    #[doc(hidden)]
+    ConfirmGrants {
+        /// What to list or confirm.
+        confirmation: crate::access_grants::confirm::Confirmation,
+    },
 }
 
 /// What the data of a volume is used for.
@@ -556,6 +562,12 @@ pub enum Answer {
     /// Answer to [`Request::SnapshotRemoval`].
     #[doc(hidden)]
     SnapshotRemoval(snapshots::RemovalEffect),
+    /// Answer to [`Request::ConfirmGrants`].
+    #[doc(hidden)]
+    SuspendedGrants {
+        /// The buckets in which something was suspended before the request.
+        buckets: Vec<crate::access_grants::confirm::SuspendedBucket>,
+    },
 }
 
 /// One line of an answer.

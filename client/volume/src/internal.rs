@@ -1,5 +1,10 @@
 //! What the other crates of QSFS need from this one. It is not offered to other programs, and may change at any time.
 
+pub use crate::access_grants::confirm::{Confirmation, GrantError, SuspendedBucket};
+pub use crate::access_grants::{
+    Era, GENERATION_XATTR, Grant, HIDDEN_XATTR, OBJECTS_ERA_XATTR, public_mark, rule_of_policy,
+    subject_of,
+};
 pub use crate::access_keys::stored::StoredAccessKey;
 pub use crate::backlog::offsite::{OffsiteBudget, OffsiteObstacle};
 pub use crate::compaction::limit::CompactionLimit;

@@ -3,6 +3,7 @@
 //! [`Volume::open`] is the entry point, and `examples/files.rs` shows how to use it.
 //! `docs/internals/architecture.md` shows how a write and a read pass through the modules.
 
+mod access_grants;
 pub mod access_keys;
 pub mod backends;
 pub mod backlog;

@@ -1,6 +1,5 @@
 //! Decides what a request may do, after its signature is verified and before any operation runs.
 
-use crate::access_rules::{rule_of_policy, subject_of};
 use crate::error::with_allowed_message;
 use crate::guard;
 use crate::key::ObjectPath;
@@ -10,12 +9,12 @@ use crate::request::VerifiedRequest;
 use crate::store::{ObjectPlace, ObjectStore, no_such_key};
 use async_trait::async_trait;
 use qsfs_fs::namespace::{Attributes, Ino};
+use qsfs_volume::internal::{Grant, rule_of_policy, subject_of};
 use s3s::access::{S3Access, S3AccessContext};
 use s3s::{S3Error, S3Result, s3_error};
 
-/// Attributes of a bucket's directory. Only root can set such attributes through a mount.
-pub(crate) const PUBLIC_XATTR: &str = "trusted.qsfs.s3.public";
-pub(crate) const POLICY_XATTR: &str = "trusted.qsfs.s3.policy";
+pub(crate) const PUBLIC_XATTR: &str = Grant::BucketAcl.xattr();
+pub(crate) const POLICY_XATTR: &str = Grant::Policy.xattr();
 
 impl VerifiedRequest {
     pub(crate) fn opens(&self, bucket: &str) -> bool {
@@ -53,7 +52,7 @@ impl VerifiedRequest {
 }
 
 impl ObjectStore {
-    /// Whether the bucket has the ACL `public-read`.
+    /// Whether the bucket has the ACL `public-read`, which may be suspended.
     pub(crate) async fn is_public(&self, bucket: &Attributes) -> S3Result<bool> {
         if self.xattr(bucket.ino, PUBLIC_XATTR).await? != Some(true) {
             return Ok(false);
@@ -90,11 +89,15 @@ impl ObjectStore {
         action: PublicAction,
         key: &str,
     ) -> S3Result<bool> {
-        Ok(self.is_public(bucket.1).await?
-            || self
-                .policy(bucket)
-                .await?
-                .is_some_and(|policy| policy.allows(action, key)))
+        let ino = bucket.1.ino;
+        let acl = async { Ok(self.is_public(bucket.1).await?.then_some(())) };
+        if self.in_force(ino, Grant::BucketAcl, acl).await?.is_some() {
+            return Ok(true);
+        }
+        let policy = self
+            .in_force(ino, Grant::Policy, self.policy(bucket))
+            .await?;
+        Ok(policy.is_some_and(|policy| policy.allows(action, key)))
     }
 
     /// Returns a bucket and one of its objects, if the request may read that object. As at AWS, only those who may
@@ -120,7 +123,8 @@ impl ObjectStore {
         if let Ok(place) = ObjectPath::parse(key).map(|path| ObjectPlace { root, path })
             && let Some(object) = self.find(&place).await?
         {
-            return match self.is_public_object(&place, &object).await?
+            return match (self.is_public_object(&place, &object).await?
+                && self.admits_object(root.ino, object.file.ino).await?)
                 || allows(PublicAction::GetObject, key).await?
             {
                 true => Ok((root, object)),

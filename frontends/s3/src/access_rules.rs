@@ -7,19 +7,25 @@
 use crate::store::ObjectStore;
 use parking_lot::Mutex;
 use qsfs_fs::namespace::Attributes;
-use qsfs_proto::api::Secret;
+use qsfs_proto::api::{MetadError, Secret};
+use qsfs_shared::internal::AccessRules;
+use qsfs_volume::internal::subject_of;
 use s3s::{S3Error, S3Result, s3_error};
 use std::collections::HashMap;
 use std::fmt::Display;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, timeout};
 
 /// The number of remembered rules at which all are forgotten. It is above the rules that a volume can have.
 const REMEMBERED_MAX: usize = 16_384;
 /// The longest wait for the questions of other requests.
-const TURN_WAIT_MAX: Duration = Duration::from_secs(60);
+pub(crate) const TURN_WAIT_MAX: Duration = Duration::from_secs(60);
 /// The rule of a bucket whose ACL was made private, or whose policy was deleted.
 pub(crate) const PRIVATE: &str = "private";
+
+/// Returns what [`qsfs_shared::SharedMount::access_rules`] does.
+pub(crate) type RuleSource = dyn Fn() -> Option<(Arc<dyn AccessRules>, u64)> + Send + Sync;
 
 struct RememberedRule {
     rule: Secret,
@@ -34,26 +40,21 @@ pub(crate) struct RememberedRules {
     by_subject: Mutex<HashMap<String, RememberedRule>>,
     /// Requests ask one at a time and share the answers, so that anonymous clients cannot flood metad.
     asking: tokio::sync::Mutex<()>,
-    /// Held while the time of a hiding is noted, so that these times are noted in their order.
-    pub(crate) hiding: tokio::sync::Mutex<()>,
 }
 
-/// Names a setting of a bucket. The name outlasts a rename, and no bucket gets it again after a rollback.
-pub(crate) fn subject_of(bucket: &Attributes, xattr: &str) -> String {
-    format!("{xattr} {} {}", bucket.ino.0, bucket.btime.seconds)
-}
-
-/// The rule that allows this policy and no earlier one.
-pub(crate) fn rule_of_policy(text: &str) -> String {
-    blake3::hash(text.as_bytes()).to_string()
-}
-
-fn unavailable(reason: impl Display) -> S3Error {
+pub(crate) fn unavailable(reason: impl Display) -> S3Error {
     tracing::debug!(%reason, "cannot use the access rules");
     s3_error!(
         ServiceUnavailable,
         "The gateway cannot reach the metadata nodes. Repeat the request."
     )
+}
+
+impl<V> ObjectStore<V> {
+    /// Returns the access rules, and the count of the mount's rewinds.
+    pub(crate) fn access_rules(&self) -> S3Result<(Arc<dyn AccessRules>, u64)> {
+        (self.rule_source)().ok_or_else(|| unavailable("the volume is closed"))
+    }
 }
 
 impl ObjectStore {
@@ -64,10 +65,7 @@ impl ObjectStore {
         allow: impl Fn(&str) -> Option<T>,
     ) -> S3Result<Option<T>> {
         let arrived = Instant::now();
-        let (rules, rewinds) = self
-            .mount
-            .access_rules()
-            .ok_or_else(|| unavailable("the volume is closed"))?;
+        let (rules, rewinds) = self.access_rules()?;
         let remembered = || {
             let by_subject = self.rules.by_subject.lock();
             let known = by_subject.get(&subject)?;
@@ -114,14 +112,15 @@ impl ObjectStore {
         xattr: &str,
         rule: &str,
     ) -> S3Result<()> {
-        let (rules, _) = self
-            .mount
-            .access_rules()
-            .ok_or_else(|| unavailable("the volume is closed"))?;
-        rules
-            .set(&subject_of(bucket, xattr), Secret(rule.to_owned()))
-            .await
-            .map(drop)
-            .map_err(unavailable)
+        let (rules, _) = self.access_rules()?;
+        let subject = subject_of(bucket, xattr);
+        match rules.set(&subject, Secret(rule.to_owned())).await {
+            // The limit on rules may not keep anybody from ending an access. If that access returns, it is suspended.
+            Err(error @ MetadError::Denied(_)) => {
+                tracing::info!(subject, %error, "a change of S3 access has got no access rule");
+                Ok(())
+            }
+            done => done.map(drop).map_err(unavailable),
+        }
     }
 }

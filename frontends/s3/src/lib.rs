@@ -20,6 +20,7 @@ mod connections;
 mod cors;
 mod error;
 mod form;
+mod grants;
 mod guard;
 mod interim;
 mod key;

@@ -11,8 +11,6 @@ use s3s::{S3Result, s3_error};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
-/// An attribute of a bucket's directory, with the list of rules.
-pub(crate) const LIFECYCLE_XATTR: &str = "trusted.qsfs.s3.lifecycle";
 pub(crate) const DAY_SECONDS: i64 = 24 * 3600;
 const ID_CHARS_MAX: usize = 255;
 

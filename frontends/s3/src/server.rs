@@ -92,7 +92,7 @@ impl Gateway {
         let _entered = runtime.enter();
         listener.set_nonblocking(true)?;
         let listener = TcpListener::from_std(listener)?;
-        let store = ObjectStore::new(mount);
+        let store = ObjectStore::new(Arc::clone(&mount), Arc::new(move || mount.access_rules()));
         let server = Arc::new(HttpServer {
             service: HttpService::new(
                 store.clone(),
@@ -108,7 +108,8 @@ impl Gateway {
             tokio::join!(
                 server.accept(listener),
                 store.sweep_uploads(options.abort_uploads_after),
-                store.expire_objects()
+                store.expire_objects(),
+                store.warn_of_suspensions()
             )
         };
         runtime.spawn(gateway.stopping.clone().run_until_cancelled_owned(serving));

@@ -9,13 +9,14 @@ mod receive;
 mod tests;
 pub(crate) mod uploads;
 
-use crate::access_rules::RememberedRules;
+use crate::access_rules::{RememberedRules, RuleSource};
 use crate::conditions::Conditions;
 use crate::error::from_volume;
+use crate::grants::Suspensions;
 use crate::key::ObjectPath;
 use crate::listing::{self, ListQuery};
 use crate::metadata::{ObjectMetadata, StoredObject, TAGS_XATTR, TextMap, read_xattr, xattr};
-use crate::public_objects::PUBLIC_OBJECT_XATTR;
+use crate::public_objects::PublicMark;
 use contents::NewContents;
 use parking_lot::Mutex;
 use qsfs_fs::filesystem::{
@@ -25,6 +26,7 @@ use qsfs_fs::internal::{OBJECT_XATTR, UMASK_XATTR};
 use qsfs_fs::namespace::{Attributes, Ino, XattrMode};
 use qsfs_shared::internal::{Subject, VolumeCalls};
 use qsfs_shared::{Change, SharedError, SharedMount};
+use qsfs_volume::internal::Grant;
 use s3s::{S3Error, S3Result, s3_error};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -49,7 +51,9 @@ const ROOT_NAMES_AT_ONCE: usize = 1000;
 #[derive(Clone)]
 pub(crate) struct ObjectStore<V = Arc<SharedMount>> {
     pub(crate) mount: V,
+    pub(crate) rule_source: Arc<RuleSource>,
     pub(crate) rules: Arc<RememberedRules>,
+    pub(crate) suspensions: Arc<Suspensions>,
     /// One permit for each free byte of [`ROOM_BYTES`].
     room: Arc<Semaphore>,
     /// For each bucket that has a quota and uploads.
@@ -64,16 +68,6 @@ pub(crate) struct ObjectPlace {
 }
 
 impl ObjectPlace {
-    /// Returns the value that makes an object public here. It holds nowhere else to which a mount may move the file.
-    pub(crate) fn public_mark(&self) -> String {
-        let place = [
-            &self.root.ino.0.to_le_bytes(),
-            &self.path.names.join(&b'/')[..],
-        ]
-        .concat();
-        blake3::hash(&place).to_hex()[..32].to_owned()
-    }
-
     fn target(&self, expected: ExpectedFile) -> PathTarget {
         PathTarget {
             root: self.root.ino,
@@ -102,12 +96,14 @@ pub(crate) fn keeps_changing() -> S3Error {
 }
 
 impl<V: VolumeCalls> ObjectStore<V> {
-    pub(crate) fn new(mount: V) -> Self {
+    pub(crate) fn new(mount: V, rule_source: Arc<RuleSource>) -> Self {
         Self {
             mount,
             room: Arc::new(Semaphore::new(ROOM_BYTES)),
             counted_uploads: Arc::default(),
+            rule_source,
             rules: Arc::default(),
+            suspensions: Arc::default(),
         }
     }
 
@@ -334,7 +330,7 @@ impl<V: VolumeCalls> ObjectStore<V> {
         place: &ObjectPlace,
         contents: &NewContents<V>,
         metadata: &mut ObjectMetadata,
-        (tags, mark): (&TextMap, Option<String>),
+        (tags, mark): (&TextMap, Option<PublicMark>),
         conditions: &Conditions,
     ) -> S3Result {
         let contents = match place.path.is_directory {
@@ -352,7 +348,9 @@ impl<V: VolumeCalls> ObjectStore<V> {
         // A directory is not replaced, so its former settings must be overwritten.
         let is_kept = place.path.is_directory;
         xattrs.extend((!tags.is_empty() || is_kept).then(|| xattr(TAGS_XATTR, tags)));
-        xattrs.extend((mark.is_some() || is_kept).then(|| xattr(PUBLIC_OBJECT_XATTR, &mark)));
+        let value = mark.as_ref().map(|mark| &mark.value);
+        xattrs.extend((mark.is_some() || is_kept).then(|| xattr(Grant::ObjectAcl.xattr(), &value)));
+        xattrs.extend(mark.map(|mark| xattr(Grant::ObjectAcl.era_xattr(), &mark.era.name())));
         for _ in 0..ATTEMPTS_MAX {
             let put = PutPath {
                 target: place.target(self.check(place, conditions).await?),

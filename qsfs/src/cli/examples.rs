@@ -68,6 +68,8 @@ quota get /mnt/photos/shared
 quota rm /mnt/photos/shared
 s3 serve photos --kit photos.kit
 s3 key create photos --bucket backups
+s3 confirm photos
+s3 confirm photos --bucket site --apply
 token create --role metad --ttl 1d
 token create --role client --volume photos
 token list

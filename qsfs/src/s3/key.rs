@@ -12,6 +12,10 @@ use qsfs_volume::access_keys::{AccessKey, AccessKeyAction};
 use qsfs_volume::control::requests;
 use qsfs_volume::session::Session;
 
+/// The context of the error if a command reaches the volume in neither way.
+pub(super) const NOT_REACHED: &str = "no gateway or mount of the volume was found on this machine (give the \
+    --state-dir of a gateway), and the volume cannot be opened";
+
 #[derive(Debug, Subcommand)]
 pub(crate) enum AccessKeyCommand {
     /// Create an access key, and print it with its secret
@@ -51,7 +55,7 @@ pub(crate) enum AccessKeyCommand {
     },
 }
 
-fn parse_bucket(text: &str) -> Result<String, ParseError> {
+pub(super) fn parse_bucket(text: &str) -> Result<String, ParseError> {
     let name = text
         .trim()
         .trim_start_matches("s3://")
@@ -127,10 +131,10 @@ async fn carry_out(
     }
     let read_only = action == AccessKeyAction::List;
     let run = async |session: &Session| action.run_with_rules(&session.filesystem, session).await;
-    let keys = volume.session(cluster, read_only, run).await.context(
-        "no gateway or mount of the volume was found on this machine (give the --state-dir of a gateway), and the \
-         volume cannot be opened",
-    )?;
+    let keys = volume
+        .session(cluster, read_only, run)
+        .await
+        .context(NOT_REACHED)?;
     Ok(keys.map_err(|error| CommandError::new(error.kind(), error.to_string()))?)
 }
 

@@ -111,6 +111,7 @@ qsfs umount m/team
 
 # `packaging/test/machines` runs the gateway as a service, and rotates its key.
 page s3 'qsfs init' : 'qsfs key rotate' : '--state-dir /var/lib/qsfs-s3/photos' '--kit photos.kit' \
+  QSFS7M2QLJ2UYNCJDGIM '"$(qsfs s3 key list photos --kit photos.kit --json | jq -r ".keys[0].id")"' \
   'qsfs s3 serve photos --kit photos.kit' \
   'qsfs s3 serve photos --kit photos.kit --listen '"$s3"' & gateway=$!; trap "kill $gateway; wait" EXIT
    eventually curl --silent --fail "http://$s3/_ready"'

@@ -1,9 +1,10 @@
-//! What a read-only kit learns of access keys, and what a restore or a rollback does to accesses that were ended.
+//! What a read-only kit learns of access keys, and what going back does to accesses and rules that were ended.
 
 use crate::filled_cluster::assert_has;
 use crate::harness::patient_cluster;
 use qsfs_jepsen_tests::binary::tool;
-use qsfs_jepsen_tests::s3::{GatewayProcess, S3Credentials};
+use qsfs_jepsen_tests::dev_cluster::shell;
+use qsfs_jepsen_tests::s3::{GatewayProcess, S3Client, S3Credentials};
 use qsfs_jepsen_tests::wait::holds;
 use qsfs_jepsen_tests::{DevCluster, wait_for, wait_for_success};
 use qsfs_proto::api::MetadError;
@@ -15,6 +16,9 @@ use serde_json::json;
 
 const POLICY: &[u8] = br#"{"Statement":[{"Effect":"Allow","Principal":"*","Action":"s3:GetObject",
     "Resource":"arn:aws:s3:::by-policy/*"}]}"#;
+const EXPIRE_ALL: &[u8] =
+    b"<LifecycleConfiguration><Rule><Status>Enabled</Status><Filter></Filter>\
+    <Expiration><Date>2020-01-01T00:00:00Z</Date></Expiration></Rule></LifecycleConfiguration>";
 
 fn xattr_of(key: &S3Credentials) -> String {
     format!("trusted.qsfs.s3.key.{}", key.id)
@@ -167,11 +171,18 @@ fn readers_learn_no_secret_and_no_ended_access_comes_back() {
         "snapshot restore dev open --kit ~/dev/volume.kit --apply",
         &rollback,
     ] {
-        // This object shows that the volume has gone back.
+        // This object shows that the volume has gone back, once its bucket is confirmed.
         gateway.client(&kept).delete("public/object").ok();
         gateway.stop();
         wait_for_success(command, || cluster.run(command));
         gateway = GatewayProcess::start(&cluster, "gateway", &[]);
+        assert_eq!(accesses(&gateway), [ended[0], [false; 3]], "{command}");
+        // What was made private through S3 cannot even be confirmed.
+        confirm(
+            &cluster,
+            &gateway,
+            "--bucket public,by-acl,by-policy --apply",
+        );
         assert_eq!(accesses(&gateway), ended, "{command}");
         for object in ["by-object/object", "by-put/a"] {
             assert!(!is_public(&gateway, object), "{command}: {object}");
@@ -194,9 +205,51 @@ fn readers_learn_no_secret_and_no_ended_access_comes_back() {
     assert_eq!(accesses(&gateway)[1], [true; 3]);
 }
 
-/// A restore made a bucket public again that was deleted, and then created as a private one.
+/// The objects of the next test. Each is public at first, and only the last two are public just before the restore.
+const OBJECTS: [&str; 9] = [
+    "by-acl/object",
+    "by-policy/object",
+    "changed/object",
+    "deleted/object",
+    "moved/object",
+    "removed/object",
+    "replaced/object",
+    "kept/object",
+    "kept-object/object",
+];
+const RESTORE: &str = "snapshot restore dev open --kit ~/dev/volume.kit --apply";
+
+fn public_objects(cluster: &DevCluster, gateway: &GatewayProcess) -> Vec<&'static str> {
+    let mut objects = OBJECTS.to_vec();
+    objects.retain(|object| is_public_object(cluster, gateway, object));
+    objects
+}
+
+fn confirm(cluster: &DevCluster, gateway: &GatewayProcess, options: &str) -> String {
+    let state = gateway.state.display();
+    let line = format!("s3 confirm dev --state-dir {state} {options}");
+    cluster.run(line.trim()).ok().stdout
+}
+
+fn publish_objects(owner: &S3Client) {
+    let public_read = [("x-amz-acl", "public-read")];
+    for object in OBJECTS {
+        let bucket = object.trim_end_matches("/object");
+        let (of_bucket, own): (&[_], &[_]) = match bucket {
+            "by-policy" => (&[], &[]),
+            "by-acl" | "kept" | "moved" | "removed" => (&public_read, &[]),
+            _ => (&[], &public_read),
+        };
+        owner.request("PUT", bucket, of_bucket, &[]).ok();
+        owner.request("PUT", object, own, b"text").ok();
+    }
+    owner.put("by-policy?policy", POLICY).ok();
+}
+
+/// A restore made public again what was deleted, replaced or withdrawn on a mount, and revived a lifecycle rule. After
+/// a recovery from a mirror, it also revived what was ended through S3.
 #[test]
-fn a_deleted_bucket_returns_as_a_private_one() {
+fn what_going_back_brings_back_waits_for_its_owner() {
     let Some(cluster) = patient_cluster("--locations 1 --backends 2 --policy 1+1") else {
         return;
     };
@@ -204,38 +257,99 @@ fn a_deleted_bucket_returns_as_a_private_one() {
     let mut gateway = GatewayProcess::start(&cluster, "gateway", &[]);
     let key = gateway.create_key(&cluster, &["--all-buckets"]);
     let owner = gateway.client(&key);
-    let buckets = ["by-acl", "by-policy", "kept"];
-    for (bucket, acl) in buckets
-        .into_iter()
-        .zip(["public-read", "private", "public-read"])
-    {
-        owner
-            .request("PUT", bucket, &[("x-amz-acl", acl)], &[])
-            .ok();
-        owner.put(&format!("{bucket}/object"), b"text").ok();
-    }
-    owner.put("by-policy?policy", POLICY).ok();
-    let are_public = |gateway: &GatewayProcess| {
-        buckets.map(|bucket| is_public_object(&cluster, gateway, &format!("{bucket}/object")))
-    };
-    assert_eq!(are_public(&gateway), [true; 3]);
+    publish_objects(&owner);
+    assert_eq!(public_objects(&cluster, &gateway), OBJECTS);
+    owner.request("PUT", "logs", &[], &[]).ok();
+    owner.put("logs?lifecycle", EXPIRE_ALL).ok();
+    gateway.stop();
     cluster
-        .run("mount dev ~/mnt --shared --kit ~/dev/volume.kit --state-dir ~/shared")
+        .run("mount dev ~/mnt --kit ~/dev/volume.kit --state-dir ~/plain")
         .ok();
+    shell(cluster.mount(), "echo precious > logs/file");
     cluster.run("snapshot create ~/mnt open").ok();
+    rustix::fs::removexattr(cluster.mount().join("logs"), "trusted.qsfs.s3.lifecycle").unwrap();
+    shell(
+        cluster.mount(),
+        "echo redacted > changed/object; mv moved/object Private; rm -r removed",
+    );
     cluster.run("umount ~/mnt").ok();
 
-    for bucket in ["by-acl", "by-policy"] {
-        owner.delete(&format!("{bucket}/object")).ok();
-        owner.delete(bucket).ok();
-    }
-    assert_eq!(owner.delete("kept").status, 409);
-    gateway.stop();
-    let restore = "snapshot restore dev open --kit ~/dev/volume.kit --apply";
-    wait_for_success(restore, || cluster.run(restore));
     gateway = GatewayProcess::start(&cluster, "gateway", &[]);
-    for bucket in buckets {
-        gateway.client(&key).get(&format!("{bucket}/object")).ok();
+    let owner = gateway.client(&key);
+    let acl = |acl| [("x-amz-acl", acl)];
+    owner
+        .request("PUT", "by-acl?acl", &acl("private"), &[])
+        .ok();
+    owner
+        .request("PUT", "replaced/object", &acl("public-read"), b"redacted")
+        .ok();
+    for target in ["deleted/object", "by-policy/object", "by-policy"] {
+        owner.delete(target).ok();
     }
-    assert_eq!(are_public(&gateway), [false, false, true]);
+    assert_eq!(public_objects(&cluster, &gateway), OBJECTS[7..]);
+    gateway.stop();
+    let restored = wait_for_success(RESTORE, || cluster.run(RESTORE));
+    gateway = GatewayProcess::start(&cluster, "gateway", &[]);
+    assert_eq!(public_objects(&cluster, &gateway), OBJECTS[7..]);
+    assert_has(&restored.stderr, &["qsfs s3 confirm dev"]);
+    wait_for("doctor to name the buckets", || {
+        let said = cluster.run("doctor").stdout;
+        holds(
+            said.contains("by-policy, changed, deleted, logs, moved, and 2 more"),
+            said,
+        )
+    });
+    let plan = confirm(&cluster, &gateway, "");
+    assert_has(
+        &plan,
+        &["lifecycle rules", "public access to object", "--apply"],
+    );
+    assert!(!plan.contains("kept"), "{plan}");
+    let owner = gateway.client(&key);
+    assert_eq!(owner.get("logs/file").ok().header("x-amz-expiration"), "");
+    assert_eq!(
+        owner.get("logs?lifecycle").ok().elements("Status"),
+        ["Enabled"]
+    );
+    confirm(
+        &cluster,
+        &gateway,
+        "--bucket changed --bucket removed --apply",
+    );
+    let some = ["changed/object", "removed/object", OBJECTS[7], OBJECTS[8]];
+    assert_eq!(public_objects(&cluster, &gateway), some);
+    gateway.stop();
+    cluster
+        .run("s3 confirm dev --kit ~/dev/volume.kit --apply")
+        .ok();
+    gateway = GatewayProcess::start(&cluster, "gateway", &[]);
+    // The bucket that was made private still has its access rule. The deleted bucket has given up its rule.
+    assert_eq!(public_objects(&cluster, &gateway), OBJECTS[1..]);
+    wait_for("the confirmed rule to take effect", || {
+        holds(
+            gateway.client(&key).get("logs/file").status == 404,
+            "the object exists",
+        )
+    });
+    gateway.stop();
+    recover_from_mirror(&cluster);
+}
+
+/// The mirror has neither access rules nor the later state of the volume.
+fn recover_from_mirror(cluster: &DevCluster) {
+    cluster.run("mirror dev ~/usb").ok();
+    cluster.run("volume rm dev --now --apply").ok();
+    let recover = "recover mirror ~/usb --kit ~/dev/volume.kit";
+    wait_for_success(recover, || cluster.run(recover));
+    let mut gateway = GatewayProcess::start(cluster, "recovered", &[]);
+    assert_eq!(public_objects(cluster, &gateway), [""; 0]);
+    confirm(cluster, &gateway, "--bucket kept --apply");
+    gateway.stop();
+    let restore = format!("{RESTORE} --state-dir ~/restoring");
+    wait_for_success(&restore, || cluster.run(&restore));
+    gateway = GatewayProcess::start(cluster, "recovered", &[]);
+    assert_eq!(public_objects(cluster, &gateway), ["kept/object"]);
+    confirm(cluster, &gateway, "--apply");
+    assert_eq!(public_objects(cluster, &gateway), OBJECTS);
+    assert_eq!(confirm(cluster, &gateway, ""), "nothing is suspended\n");
 }

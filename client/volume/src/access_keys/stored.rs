@@ -104,16 +104,24 @@ impl StoredAccessKey {
         })
     }
 
-    /// Seals the secret of a new key, if the cluster can store its rule.
+    /// Seals the secret of a new key, unless metad is too old for that. A volume without room for the rule gets no key,
+    /// because read-only kits could read its secret.
     pub(super) async fn seal(&mut self, rules: &dyn AccessRules) -> Result<(), MetadError> {
         let sealing = VolumeKey::generate(&mut os_rng());
         let sealed = PLACE
             .seal(&sealing, self.key.secret.as_bytes(), &mut os_rng())
             .map_err(|error| MetadError::Invalid(error.to_string()))?;
-        if rules
-            .set(&self.subject(), Secret(HEXLOWER.encode(sealing.expose())))
-            .await?
-        {
+        let rule = Secret(HEXLOWER.encode(sealing.expose()));
+        let is_stored = rules
+            .set(&self.subject(), rule)
+            .await
+            .map_err(|error| match error {
+                MetadError::Denied(why) => MetadError::Denied(format!(
+                    "{why}; make room with `qsfs s3 key rm`, or delete public buckets through S3"
+                )),
+                other => other,
+            })?;
+        if is_stored {
             self.sealed_secret = Some(HEXLOWER.encode(&sealed));
             self.key.secret.clear();
         }
@@ -127,9 +135,13 @@ impl StoredAccessKey {
         } else {
             "removed"
         };
-        rules
-            .set(&self.subject(), Secret(rule.to_owned()))
-            .await
-            .map(drop)
+        match rules.set(&self.subject(), Secret(rule.to_owned())).await {
+            // The limit of rules may not keep anybody from removing a key.
+            Err(error @ MetadError::Denied(_)) if self.sealed_secret.is_none() => {
+                tracing::warn!(key = self.key.id, %error, "a restore would bring this removed key back");
+                Ok(())
+            }
+            done => done.map(drop),
+        }
     }
 }

@@ -6,6 +6,7 @@ use super::{
     Answer, ChangedPath, Evicted, FileInfo, LimitsChange, LocalPart, PinList, QuotaChange,
     QuotaStatus, Request, SnapshotAction, SpaceReport, Synced, Warmed,
 };
+use crate::access_grants::confirm::{Confirmation, SuspendedBucket};
 use crate::access_keys::{AccessKey, AccessKeyAction};
 use std::path::PathBuf;
 
@@ -104,6 +105,16 @@ request! {
         action: AccessKeyAction,
     } -> Vec<AccessKey>;
     Answer::AccessKeys { keys } => keys
+}
+
+request! {
+    /// Lists the public access and the lifecycle rules that S3 gateways suspend, and confirms them if asked to.
+    #[doc(hidden)]
+    ConfirmGrants {
+        /// What to list or confirm.
+        confirmation: Confirmation,
+    } -> Vec<SuspendedBucket>;
+    Answer::SuspendedGrants { buckets } => buckets
 }
 
 request! {

@@ -7,11 +7,15 @@ pub(super) mod snapshot_schedule;
 pub(super) use keeper::SnapshotKeeper;
 
 use super::Session;
+use crate::access_grants::Era;
+use crate::access_grants::unchanged::StateBefore;
 use crate::control::snapshots::{DeletionDelays, RemovalEffect};
 use crate::control::{ChangeKind, ChangedPath, SnapshotAction, SnapshotSummary, Snapshots};
 use qsfs_fs::filesystem::snapshots::RESTORING;
 use qsfs_fs::filesystem::{FileSystem, FsError};
 use qsfs_fs::namespace::{ApplyError, Change, SnapshotInfo, SnapshotSize, Time};
+use qsfs_fs::store_api::StoreError;
+use qsfs_proto::api::MetadError;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt;
@@ -102,8 +106,33 @@ impl Session {
     }
 
     /// Rolls the volume back to a snapshot. The volume must not be mounted. Returns the name of a new snapshot that
-    /// keeps the state from before the rollback.
+    /// keeps the state from before the rollback. S3 gateways then suspend the public access and the lifecycle rules
+    /// that the rollback has touched.
     pub async fn restore_snapshot(&self, name: String) -> Result<String, FsError> {
+        Ok(self.restore_and_compare(name).await?.0)
+    }
+
+    /// As [`Self::restore_snapshot`]. Also returns whether S3 gateways may now suspend something.
+    #[doc(hidden)]
+    pub async fn restore_and_compare(&self, name: String) -> Result<(String, bool), FsError> {
+        // A restore that cannot begin must suspend nothing.
+        self.filesystem.snapshot(name.as_bytes())?;
+        if self.filesystem.write_period().is_none() {
+            return Err(FsError::ReadOnly("mounted as a follower"));
+        }
+        let unsuspended = |error| StoreError::Io {
+            step: "cannot suspend the public S3 access that would return with snapshot",
+            path: name.clone(),
+            source: std::io::Error::other(match error {
+                MetadError::Denied(why) => {
+                    format!("{why}; upgrade all metadata nodes, and repeat the restore")
+                }
+                other => other.to_string(),
+            }),
+        };
+        // The new era comes first, because any later writer may finish an interrupted restore.
+        let era = Era::read(self).await.map_err(unsuspended)?;
+        Era::begin(self).await.map_err(unsuspended)?;
         let filesystem = Arc::clone(&self.filesystem);
         let restore = move || {
             let source = filesystem.snapshot(name.as_bytes())?;
@@ -116,10 +145,23 @@ impl Session {
                     .map(|()| before)
             })?;
             filesystem.sync()?;
-            Ok(String::from_utf8_lossy(&before.name).into_owned())
+            Ok(before)
         };
         let done = tokio::task::spawn_blocking(restore).await;
-        done.unwrap_or(Err(INTERRUPTED))
+        let before = done.unwrap_or(Err(INTERRUPTED))?;
+        let state = StateBefore {
+            snapshot: before.number,
+            era,
+        };
+        let kept = state.keep_unchanged(&self.filesystem, self).await;
+        let is_suspended = kept.unwrap_or_else(|error| {
+            tracing::warn!(%error, "cannot find out which S3 buckets the restore has left unchanged");
+            true
+        });
+        Ok((
+            String::from_utf8_lossy(&before.name).into_owned(),
+            is_suspended,
+        ))
     }
 }
 

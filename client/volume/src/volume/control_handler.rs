@@ -3,6 +3,7 @@
 use super::shared::commands::{self, Reads};
 use super::watchers::Watchers;
 use super::{DetachError, Frontend};
+use crate::access_grants::confirm::Confirmation;
 use crate::access_keys::AccessKeyAction;
 use crate::backlog::WaitLimit;
 use crate::control::server::{Handler, Refusal};
@@ -193,6 +194,7 @@ impl ControlHandler {
             Request::Unpin { path } => Ok(Answer::Pins(self.pins.unpin(path).await?)),
             Request::Pins => Ok(Answer::Pins(self.pins.list().await?)),
             Request::AccessKeys { action } => self.access_keys(action).await,
+            Request::ConfirmGrants { confirmation } => self.confirm_grants(confirmation).await,
             Request::Watch { path, since, waits } => self
                 .watchers
                 .next(&self.session, &path, since, waits)
@@ -333,6 +335,14 @@ impl ControlHandler {
             .await
             .map_err(|error| Refusal::new("FAILED", error.kind(), error))?;
         Ok(Answer::AccessKeys { keys })
+    }
+
+    async fn confirm_grants(&self, confirmation: Confirmation) -> Result<Answer, Refusal> {
+        let done = confirmation
+            .run(&self.session.filesystem, &*self.session)
+            .await;
+        let buckets = done.map_err(|error| Refusal::new("FAILED", error.kind(), error))?;
+        Ok(Answer::SuspendedGrants { buckets })
     }
 
     async fn local_parts(&self, path: PathBuf) -> Result<Answer, Refusal> {

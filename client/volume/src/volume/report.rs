@@ -53,14 +53,19 @@ impl MountReporter {
                 .map_or(state.at_risk_age_s * 1_000, |tail| tail.window_ms);
             gauges::MOUNT_LOSS_WINDOW_SECONDS.set_ratio(volume, window_ms as f64 / 1_000.0);
             gauges::MOUNT_TAIL_BYTES.set(volume, state.tail.map_or(0, |tail| tail.stored_bytes));
+            let own = process::report();
+            // These are the warnings of an S3 gateway, which does not know the name of its volume.
+            let named = |warning: &String| format!("{}: {warning}", state.volume);
+            let mut warnings = Vec::from_iter(own.warnings.iter().map(named));
+            warnings.extend(exposed_keys.warning(&state.volume));
             let mut report = ProcessReport {
-                warnings: Vec::from_iter(exposed_keys.warning(&state.volume)),
+                warnings,
                 shared: state.shared,
                 volume: state.volume,
                 kit: self.kit.clone(),
                 follower: state.follower,
                 operations: operations().into_iter().chain(snapshots).collect(),
-                ..process::report()
+                ..own
             };
             // A certificate of another authority opens nothing, so it need not be listed or fenced.
             if self.metad.authority() != Some(self.kit_authority) {

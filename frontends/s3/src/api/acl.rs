@@ -6,11 +6,11 @@ use crate::access::PUBLIC_XATTR;
 use crate::access_rules::PRIVATE;
 use crate::error::{custom, not_offered};
 use crate::metadata::{ObjectSettings, request_tags};
-use crate::public_objects::PUBLIC_OBJECT_XATTR;
 use crate::request::VerifiedRequest;
 use crate::store::ObjectStore;
 use http::StatusCode;
 use qsfs_fs::namespace::Ino;
+use qsfs_volume::internal::Grant;
 use s3s::{S3Error, S3Request, S3Result, dto, s3_error};
 
 /// An attribute of a bucket that was created with `x-amz-object-ownership`.
@@ -167,10 +167,13 @@ pub(super) async fn put_bucket_acl(
     let bucket = store.bucket(&request.input.bucket).await?;
     let listed = request.input.access_control_policy.as_ref();
     let is_public = makes_public(store, bucket.ino, sent(&request), listed).await?;
-    store
-        .set_rule(&bucket, PUBLIC_XATTR, if is_public { "" } else { PRIVATE })
-        .await?;
-    store.set_xattr(&bucket, PUBLIC_XATTR, &is_public).await?;
+    if is_public {
+        store.set_rule(&bucket, PUBLIC_XATTR, "").await?;
+        store.set_grant(&bucket, Grant::BucketAcl, &true).await?;
+    } else if store.xattr(bucket.ino, PUBLIC_XATTR).await? == Some(true) {
+        store.set_rule(&bucket, PUBLIC_XATTR, PRIVATE).await?;
+        store.set_xattr(&bucket, PUBLIC_XATTR, &false).await?;
+    }
     done()
 }
 
@@ -200,13 +203,7 @@ pub(super) async fn put_object_acl(
         .await?;
     let listed = request.input.access_control_policy.as_ref();
     if makes_public(store, place.root.ino, sent(&request), listed).await? {
-        store
-            .set_xattr(
-                &object.file,
-                PUBLIC_OBJECT_XATTR,
-                &store.new_mark(&place).await?,
-            )
-            .await?;
+        store.publish(&place, &object).await?;
     } else if sent(&request)
         .header("x-amz-acl")
         .is_none_or(|acl| acl == "private")
@@ -216,7 +213,7 @@ pub(super) async fn put_object_acl(
             "private objects in a public bucket; make the bucket private",
         ));
     } else {
-        store.hide(&place.root, &object).await?;
+        store.hide(&object).await?;
     }
     done()
 }

@@ -2,8 +2,6 @@
 
 use super::acl::{self, OWNERSHIP_XATTR};
 use super::{S3Answer, answer, done, owner, sent};
-use crate::access::{POLICY_XATTR, PUBLIC_XATTR};
-use crate::access_rules::PRIVATE;
 use crate::error::from_volume;
 use crate::metadata::{timestamp, xattr};
 use crate::store::{ObjectStore, UMASK, no_such_bucket};
@@ -11,6 +9,7 @@ use qsfs_fs::filesystem::{ExpectedFile, PathContents, PathTarget, PutPath};
 use qsfs_fs::namespace::Ino;
 use qsfs_shared::Change;
 use qsfs_shared::internal::VolumeCalls as _;
+use qsfs_volume::internal::Grant;
 use s3s::{S3Request, dto, s3_error};
 
 /// The greatest number of buckets on a page, as at AWS.
@@ -65,7 +64,14 @@ pub(super) async fn create_bucket(
         ));
     }
     let (ownership, is_public) = acl::of_new_bucket(sent(&request))?;
-    let mut xattrs = Vec::from_iter(is_public.then(|| xattr(PUBLIC_XATTR, &true)));
+    let mut xattrs = Vec::new();
+    if is_public {
+        xattrs.push(xattr(Grant::BucketAcl.xattr(), &true));
+        xattrs.push(xattr(
+            Grant::BucketAcl.era_xattr(),
+            &store.era().await?.name(),
+        ));
+    }
     xattrs.extend(ownership.map(|ownership| xattr(OWNERSHIP_XATTR, &ownership)));
     let put = PutPath {
         target: PathTarget {
@@ -129,10 +135,13 @@ pub(super) async fn delete_bucket(
             "The bucket has a quota. Remove that first, with `qsfs quota`."
         ));
     }
-    let grants = [
-        (PUBLIC_XATTR, store.is_public(&bucket).await?),
-        (POLICY_XATTR, store.policy_text(&bucket).await?.is_some()),
-    ];
+    // A grant with an era is suspended if the bucket ever returns, so it needs no access rule any more. Versions up to
+    // 0.10.0 stored no era, and the rules with which they have ended an access stay.
+    let mut spare_rules = Vec::new();
+    for grant in [Grant::BucketAcl, Grant::Policy] {
+        let era: Option<String> = store.xattr(bucket.ino, grant.era_xattr()).await?;
+        spare_rules.extend(era.map(|_| grant.xattr()));
+    }
     let name = &request.input.bucket;
     let rmdir = Change::Rmdir {
         parent: Ino::ROOT,
@@ -149,11 +158,10 @@ pub(super) async fn delete_bucket(
             ),
             _ => from_volume(error),
         })?;
-    // The rules come after the removal, because a bucket that is not empty must keep its access. An error would not
-    // help the client, which can no longer repeat the request.
-    for (setting, _) in grants.into_iter().filter(|(_, is_granted)| *is_granted) {
-        if let Err(error) = store.set_rule(&bucket, setting, PRIVATE).await {
-            tracing::warn!(bucket = name, %error, "a deleted bucket will be public again if it is restored");
+    // An error would not help the client, which can no longer repeat the request.
+    for setting in spare_rules {
+        if let Err(error) = store.set_rule(&bucket, setting, "").await {
+            tracing::info!(bucket = name, %error, "cannot remove the access rule of a deleted bucket");
         }
     }
     for upload in store.uploads(bucket.ino).await? {

@@ -3,13 +3,14 @@
 use super::unset::missing;
 use super::{S3Answer, answer, done, shown};
 use crate::access::POLICY_XATTR;
-use crate::access_rules::{PRIVATE, rule_of_policy};
+use crate::access_rules::PRIVATE;
 use crate::cors::{self, CORS_XATTR};
-use crate::lifecycle::{LIFECYCLE_XATTR, Lifecycle};
+use crate::lifecycle::Lifecycle;
 use crate::metadata::{OBJECT_TAGS_MAX, TAGS_XATTR, TextMap, checked_tags};
 use crate::protocol::bucket_policy::BucketPolicy;
 use crate::protocol::xml::with_allowed_characters;
 use crate::store::ObjectStore;
+use qsfs_volume::internal::{Grant, rule_of_policy};
 use s3s::{S3Error, S3Request, S3Result, dto, s3_error};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -60,7 +61,7 @@ pub(super) async fn put_bucket_policy(
         .set_rule(&bucket, POLICY_XATTR, &rule_of_policy(&input.policy))
         .await?;
     store
-        .set_xattr(&bucket, POLICY_XATTR, &input.policy)
+        .set_grant(&bucket, Grant::Policy, &input.policy)
         .await?;
     done()
 }
@@ -70,8 +71,14 @@ pub(super) async fn delete_bucket_policy(
     request: S3Request<dto::DeleteBucketPolicyInput>,
 ) -> S3Answer<dto::DeleteBucketPolicyOutput> {
     let bucket = store.bucket(&request.input.bucket).await?;
-    store.set_rule(&bucket, POLICY_XATTR, PRIVATE).await?;
-    store.remove_xattr(&bucket, POLICY_XATTR).await?;
+    if store
+        .xattr::<String>(bucket.ino, POLICY_XATTR)
+        .await?
+        .is_some()
+    {
+        store.set_rule(&bucket, POLICY_XATTR, PRIVATE).await?;
+        store.remove_xattr(&bucket, POLICY_XATTR).await?;
+    }
     done()
 }
 
@@ -80,7 +87,8 @@ pub(super) async fn get_bucket_lifecycle_configuration(
     request: S3Request<dto::GetBucketLifecycleConfigurationInput>,
 ) -> S3Answer<dto::GetBucketLifecycleConfigurationOutput> {
     let bucket = store.bucket(&request.input.bucket).await?;
-    match store.lifecycle(bucket.ino).await? {
+    let stored: Option<Lifecycle> = store.xattr(bucket.ino, Grant::Lifecycle.xattr()).await?;
+    match stored.unwrap_or_default() {
         Lifecycle(rules) if rules.is_empty() => missing("NoSuchLifecycleConfiguration"),
         Lifecycle(rules) => answer(dto::GetBucketLifecycleConfigurationOutput {
             rules: Some(shown_rules(&rules)?),
@@ -98,7 +106,7 @@ pub(super) async fn put_bucket_lifecycle_configuration(
     let sent =
         sent.ok_or_else(|| s3_error!(MalformedXML, "The request has no lifecycle rules."))?;
     store
-        .set_xattr(&bucket, LIFECYCLE_XATTR, &Lifecycle::new(sent.rules)?)
+        .set_grant(&bucket, Grant::Lifecycle, &Lifecycle::new(sent.rules)?)
         .await?;
     done()
 }
@@ -107,7 +115,7 @@ pub(super) async fn delete_bucket_lifecycle(
     store: &ObjectStore,
     request: S3Request<dto::DeleteBucketLifecycleInput>,
 ) -> S3Answer<dto::DeleteBucketLifecycleOutput> {
-    remove_setting(store, &request.input.bucket, LIFECYCLE_XATTR).await
+    remove_setting(store, &request.input.bucket, Grant::Lifecycle.xattr()).await
 }
 
 pub(super) async fn get_bucket_cors(

@@ -6,12 +6,12 @@ use super::{CHANGES_AT_ONCE, ObjectPlace, ObjectStore};
 use crate::conditions::Conditions;
 use crate::error::from_volume;
 use crate::key::ObjectPath;
-use crate::lifecycle::{AgingObject, DAY_SECONDS, LIFECYCLE_XATTR, Lifecycle};
+use crate::lifecycle::{AgingObject, DAY_SECONDS, Lifecycle};
 use crate::listing::ListQuery;
 use crate::metadata::timestamp;
 use crate::protocol::headers::format_date;
 use futures::{StreamExt, TryStreamExt, stream};
-use qsfs_fs::namespace::{Attributes, Ino};
+use qsfs_fs::namespace::Attributes;
 use qsfs_shared::internal::VolumeCalls;
 use s3s::{S3ErrorCode, S3Result};
 use std::collections::HashMap;
@@ -35,13 +35,6 @@ impl<V: VolumeCalls> ObjectStore<V> {
         let since_ms = since.max(0).cast_unsigned().saturating_mul(1000);
         let doubtful_ms = self.mount.clock().witnessed().doubtful_ms(since_ms);
         now.saturating_sub_unsigned(doubtful_ms / 1000)
-    }
-
-    pub(crate) async fn lifecycle(&self, bucket: Ino) -> S3Result<Lifecycle> {
-        Ok(self
-            .xattr(bucket, LIFECYCLE_XATTR)
-            .await?
-            .unwrap_or_default())
     }
 
     /// Runs until the future is dropped.

@@ -4,7 +4,7 @@ use super::ObjectStore;
 use super::contents::NewContents;
 use super::uploads::UploadRecord;
 use crate::conditions::Conditions;
-use crate::lifecycle::{DAY_SECONDS, LIFECYCLE_XATTR, Lifecycle};
+use crate::lifecycle::{DAY_SECONDS, Lifecycle};
 use crate::listing::ListQuery;
 use crate::metadata::{ObjectMetadata, ObjectSettings, TextMap, xattr};
 use bytes::Bytes;
@@ -16,16 +16,50 @@ use qsfs_fs::filesystem::{
 use qsfs_fs::internal::{OBJECT_XATTR, UMASK_XATTR};
 use qsfs_fs::namespace::RenameMode;
 use qsfs_fs::namespace::{Attributes, Ino, Time};
-use qsfs_volume::internal::UnsharedCalls;
+use qsfs_proto::api::{MetadError, Secret};
+use qsfs_proto::internal::{BreakKind, VolumeBreak, VolumeBreaks};
+use qsfs_shared::internal::AccessRules;
+use qsfs_volume::internal::{Grant, UnsharedCalls};
+use qsfs_zstor::id::Epoch;
 use s3s::dto::BucketLifecycleConfiguration;
 use s3s::xml::{Deserialize, Deserializer};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
+
+/// Stands for metad. It has no access rules, and knows only the epoch of the last takeover, or 0.
+#[derive(Default)]
+struct LastTakeover(AtomicU64);
+
+#[async_trait::async_trait]
+impl AccessRules for LastTakeover {
+    async fn get(&self, subjects: &[String]) -> Result<Vec<Secret>, MetadError> {
+        Ok(vec![Secret(String::new()); subjects.len()])
+    }
+
+    async fn set(&self, _: &str, _: Secret) -> Result<bool, MetadError> {
+        Ok(false)
+    }
+
+    async fn breaks(&self) -> Result<VolumeBreaks, MetadError> {
+        let epoch = self.newest_epoch();
+        let last = VolumeBreak::new(epoch, BreakKind::Takeover, Default::default());
+        Ok(VolumeBreaks {
+            breaks: Vec::from_iter((epoch > Epoch(0)).then_some(last)),
+            retired_keys: 0,
+        })
+    }
+
+    fn newest_epoch(&self) -> Epoch {
+        Epoch(self.0.load(Ordering::Relaxed))
+    }
+}
 
 struct Bucket {
     store: ObjectStore<UnsharedCalls>,
     filesystem: Arc<FileSystem>,
     root: Attributes,
+    takeover: Arc<LastTakeover>,
     _dir: Box<dyn Send>,
 }
 
@@ -44,11 +78,17 @@ impl Bucket {
         let memory = Arc::new(MemoryStore::new(1 << 30));
         let filesystem = FileSystem::new(namespace, memory, FileSystemOptions::default(), at(0));
         let filesystem = Arc::new(filesystem.unwrap());
+        let takeover = Arc::new(LastTakeover::default());
+        let rules: Arc<dyn AccessRules> = takeover.clone();
         Self {
             root: filesystem
                 .mkdir(Ino::ROOT, b"bucket", 0o755, at(1))
                 .unwrap(),
-            store: ObjectStore::new(UnsharedCalls::new(Arc::clone(&filesystem))),
+            store: ObjectStore::new(
+                UnsharedCalls::new(Arc::clone(&filesystem)),
+                Arc::new(move || Some((Arc::clone(&rules), 0))),
+            ),
+            takeover,
             filesystem,
             _dir: Box::new(dir),
         }
@@ -108,7 +148,7 @@ impl Bucket {
             BucketLifecycleConfiguration::deserialize(&mut Deserializer::new(xml.as_bytes()));
         let rules = Lifecycle::new(sent.unwrap().rules).unwrap();
         self.store
-            .set_xattr(&self.root, LIFECYCLE_XATTR, &rules)
+            .set_grant(&self.root, Grant::Lifecycle, &rules)
             .await
             .unwrap();
         rules
@@ -219,6 +259,26 @@ async fn rules_expire_exactly_their_objects_at_the_midnight_after_their_days() {
             .unwrap();
         assert_eq!(bucket.keys().await.join(" "), left);
     }
+}
+
+/// A takeover brought back a rule that the owner had removed, and the gateway went on to apply it.
+#[tokio::test(flavor = "multi_thread")]
+async fn rules_from_before_a_takeover_remove_nothing_until_they_are_set_again() {
+    let bucket = Bucket::new();
+    let later = bucket.put("a", b"1", &[]).await.mtime.seconds + 9 * DAY_SECONDS;
+    let rule = "<Prefix>a</Prefix><Expiration><Days>1</Days></Expiration>";
+    let rules = bucket.set_rules(&[rule]).await;
+    let expire = || {
+        bucket
+            .store
+            .expire_in(("bucket", bucket.root), &rules, later)
+    };
+    bucket.takeover.0.store(7, Ordering::Relaxed);
+    expire().await.unwrap();
+    assert_eq!(bucket.keys().await, ["a"]);
+    bucket.set_rules(&[rule]).await;
+    expire().await.unwrap();
+    assert_eq!(bucket.keys().await, [""; 0]);
 }
 
 /// The files in a directory that was moved into `trash/` were removed in the first night.

@@ -1,6 +1,7 @@
 #![expect(clippy::unwrap_used, reason = "tests")]
 //! Tests of `apply`: single cases, and random commands compared with a simple model.
 
+mod access_rules;
 mod audit;
 mod breaks;
 mod cases;

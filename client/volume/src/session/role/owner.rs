@@ -351,6 +351,9 @@ impl Session {
         let is_whole = log.segments.len() == view.tail.log.segments.len();
         if !is_whole && !has_whole_tail {
             tracing::warn!("{}", crate::tail::TAIL_DISCARDED);
+            if view.tail.log.writer != Some(self.terms.client) {
+                self.suspend_grants_after_loss().await;
+            }
         }
         let since = view
             .tail

@@ -29,6 +29,7 @@ pub(in crate::volume) fn needs_leader(request: &Request) -> bool {
         | Request::Reencrypt
         | Request::AccessKeys { .. }
         | Request::AcceptLoss { .. } => true,
+        Request::ConfirmGrants { confirmation } => confirmation.apply,
         Request::Snapshots { action } => !matches!(action, SnapshotAction::List),
         Request::Quota { change, .. } => !matches!(change, QuotaChange::Show),
         _ => false,
@@ -68,6 +69,7 @@ pub(in crate::volume) const fn reads(request: &Request) -> Reads {
         | Request::FindVersions { .. }
         | Request::Watch { waits: false, .. } => Reads::OwnChanges,
         Request::Quota { .. } => Reads::ReleasedTrees,
+        Request::ConfirmGrants { confirmation } if confirmation.apply => Reads::ReleasedTrees,
         Request::Snapshots {
             action: SnapshotAction::Create { .. },
         } => Reads::AllChanges,
