@@ -197,6 +197,9 @@ async fn a_restore_keeps_only_the_grants_under_which_nothing_has_come_back() {
     ] {
         let volume = Volume::new();
         let fs = &volume.filesystem;
+        // Without an access key, nobody looks for public objects, and they all stay suspended.
+        let key = AccessKey::generate(String::new(), None, false);
+        AccessKeyAction::Add(key).run(fs).unwrap();
         let names = [
             "deleted", "ended", "grown", "moved", "renamed", "same", "written",
         ];
