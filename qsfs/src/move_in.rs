@@ -9,6 +9,7 @@ use qsfs_move::internal::{MoveOptions, MoveOutcome, MoveReporter, move_tree};
 use qsfs_proto::units::counted;
 use qsfs_volume::control::Progress;
 use std::cell::RefCell;
+use std::io::{self, IsTerminal as _, Write as _};
 use std::path::PathBuf;
 
 #[derive(Debug, Args)]
@@ -17,7 +18,8 @@ pub(crate) struct MoveArguments {
     source: PathBuf,
     /// Directory in a mounted volume that gets the contents. It is created if it is missing
     destination: PathBuf,
-    /// Also move files that may be in use unnoticed, as on NFS, SMB and FUSE, or behind a FUSE filesystem
+    /// Also move files that may be in use unnoticed, as on NFS, SMB and FUSE, or behind a FUSE filesystem. In a
+    /// container, move without a warning or a question
     #[arg(long)]
     assume_idle: bool,
     /// Also move files whose NFSv4 ACL keeps out users whom their mode admits. Only the mode protects the copies
@@ -30,9 +32,34 @@ struct Terminal {
     storing: RefCell<Option<ProgressBar>>,
 }
 
+/// Whether the group of this process is the one that its terminal serves.
+fn is_in_foreground() -> bool {
+    let stat = std::fs::read_to_string("/proc/self/stat").unwrap_or_default();
+    // The name is followed by the state, the parent, the group, the session, the terminal and the group of that.
+    let mut fields = stat
+        .rsplit(')')
+        .next()
+        .unwrap_or_default()
+        .split_whitespace();
+    fields
+        .nth(2)
+        .is_some_and(|group| Some(group) == fields.nth(2))
+}
+
 impl MoveReporter for Terminal {
     fn notice(&self, text: &str) {
         notice(&printable(text));
+    }
+
+    fn confirm(&self, question: &str) -> io::Result<bool> {
+        // A job in the background would be stopped by its read, and nobody sees a question that goes into a file.
+        if !io::stdin().is_terminal() || !io::stderr().is_terminal() || !is_in_foreground() {
+            return Ok(true);
+        }
+        write!(io::stderr(), "{question} [y/N] ")?;
+        let mut line = String::new();
+        io::stdin().read_line(&mut line)?;
+        Ok(["y", "yes"].contains(&line.trim().to_lowercase().as_str()))
     }
 
     fn storing(&self, step: Option<&Progress>) {

@@ -7,6 +7,11 @@ pub trait MoveReporter {
     /// Receives a remark, such as the reason for which a path stays. The names in it may have control characters.
     fn notice(&self, text: &str);
 
+    /// Asks the user, and returns whether the move shall go on. It does if nobody is there to answer.
+    fn confirm(&self, _question: &str) -> std::io::Result<bool> {
+        Ok(true)
+    }
+
     /// Receives the progress of the push of a batch, and `None` when the wait for it has ended.
     fn storing(&self, progress: Option<&Progress>);
 }

@@ -15,6 +15,9 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use tokio::runtime::Handle;
 
+/// The inode number that Linux gives to its first PID namespace, `PROC_PID_INIT_INO`.
+const HOST_PID_NAMESPACE: u64 = 0xEFFF_FFFC;
+
 /// What to move, and which risks the user accepts.
 #[derive(Debug, Clone, Default)]
 pub struct MoveOptions {
@@ -66,6 +69,15 @@ pub fn move_tree(
         .into_iter()
         .map(|branch| SourceTree::open(branch, &source, &own_data, options, reporter))
         .collect::<anyhow::Result<Vec<_>>>()?;
+    if !options.assume_idle && !sees_all_processes() {
+        reporter.notice(&format!(
+            "warning: this command does not see all processes of the machine, as in a container. If another container \
+             or the host has mounted files from {}, it loses them, and what it saves into them later is lost. Stop \
+             such containers first, or run this as root on the host. --assume-idle ends this warning",
+            source.display()
+        ));
+        ensure!(reporter.confirm("Move the files?")?, "nothing was moved");
+    }
     parents::create(&source, &root, reporter)?;
     let destination = Destination::new(&source, root, &mount.root, report.shared.is_some())?;
     let ledger = MoveLedger::create(&report.state_dir, reporter)?;
@@ -74,6 +86,14 @@ pub fn move_tree(
         totals: ledger.totals(),
         ended,
     })
+}
+
+/// Whether `/proc` shows the mounts of all processes of the machine. It does not in a container, or with `hidepid`.
+fn sees_all_processes() -> bool {
+    let namespace = Path::new("/proc/self/ns/pid").metadata();
+    // A kernel without PID namespaces lacks that link.
+    !namespace.is_ok_and(|namespace| namespace.ino() != HOST_PID_NAMESPACE)
+        && std::fs::File::open("/proc/1/mountinfo").is_ok()
 }
 
 fn move_all(

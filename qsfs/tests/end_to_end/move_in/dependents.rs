@@ -137,6 +137,42 @@ fn files_stay_where_the_move_cannot_tell_who_needs_them() {
     assert_eq!(sh("umount merged; cat mnt/{image,diff}/etc/*"), "low up");
 }
 
+/// Types its first argument into a terminal, in which it runs the others.
+const AT_TERMINAL: &str = "import os, pty, sys
+pid, terminal = pty.fork()
+if pid == 0:
+    os.execvp(sys.argv[2], sys.argv[2:])
+os.write(terminal, sys.argv[1].encode() + bytes([10]))
+sys.exit(os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]))";
+
+/// In a container, the files that other containers had mounted were moved without a word.
+#[test]
+fn a_move_that_cannot_see_all_processes_says_so_and_asks_at_a_terminal() {
+    let Some(cluster) = cluster_with(&["python3"]) else {
+        return;
+    };
+    let sh = |script: &str| words(&cluster, script);
+    let contained = format!("unshare --pid --fork --mount-proc {PROGRAM} move old mnt");
+    let typing = |answer: &str, options: &str| {
+        sh(&format!(
+            "python3 -c \"{AT_TERMINAL}\" '{answer}' {contained} {options} || echo refused; ls old"
+        ))
+    };
+    sh("mkdir old; touch old/a");
+    assert_eq!(typing("", ""), "refused a");
+    assert_eq!(typing("y", ""), "");
+    sh("touch old/b");
+    assert_eq!(typing("n", "--assume-idle"), "");
+
+    // A script goes on.
+    let said = sh(&format!("touch old/c; {contained} 2>&1"));
+    assert!(
+        said.starts_with("qsfs: warning: this command does not see all processes"),
+        "{said}"
+    );
+    assert_eq!(sh("ls old; ls mnt"), "a b c");
+}
+
 /// Mounts were listed when the command began, but a move takes days. What a container saved later was lost.
 #[test]
 fn what_is_mounted_or_opened_during_a_move_stays() {
