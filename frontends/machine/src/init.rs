@@ -1,6 +1,6 @@
 //! `qsfs init`: create a cluster on this machine, with its disks and a mounted volume, or add a volume.
 
-use super::file::{Machine, RecoveryStage};
+use super::file::Machine;
 use super::request::{InitRequest, choose_address};
 use super::setup::Setup;
 use super::{checks, disks, kits, questions};
@@ -11,7 +11,7 @@ use qsfs_admin::internal::ClusterChoice;
 use qsfs_admin::volume::NewVolume;
 use qsfs_metad::BootstrapOptions;
 use qsfs_proto::ErrorKind;
-use qsfs_proto::api::{ClusterSettings, MetadError, Mutation, VolumeSettings};
+use qsfs_proto::api::{ClusterSettings, MetadError, Mutation, Volume, VolumeSettings};
 use qsfs_volume::kit::RecoveryKit;
 use qsfs_zstor::id::{VolumeId, VolumeName};
 use qsfs_zstor::placement::RequiredSurvival;
@@ -26,10 +26,7 @@ pub async fn init(
     frontend: &'static dyn Frontend,
 ) -> anyhow::Result<()> {
     let mut setup = Setup::open(&request.machine, true, cluster, frontend).await?;
-    ensure!(
-        setup.machine.recovery != Some(RecoveryStage::Unfinished) || !setup.machine.metad_exists(),
-        "this machine is recovering its volume from a mirror; repeat `qsfs recover mirror` instead"
-    );
+    crate::recover::give_up(&mut setup, &request)?;
     let decided = choose_volume(&mut setup, &request)
         .await
         .and_then(|()| decide(&mut setup, &request))
@@ -101,7 +98,7 @@ async fn choose_volume(setup: &mut Setup, request: &InitRequest) -> anyhow::Resu
     Ok(())
 }
 
-fn usual_kit(machine: &Machine, volume: &VolumeName) -> std::io::Result<PathBuf> {
+pub(super) fn usual_kit(machine: &Machine, volume: &VolumeName) -> std::io::Result<PathBuf> {
     // The working directory of a container does not outlive it.
     let dir = match machine.has_units {
         true => Path::new("."),
@@ -330,7 +327,9 @@ async fn find_or_create_volume(
     let path = own.kit.clone().context("there is no kit")?;
     let is_first = setup.machine.is_first_of_cluster();
     let mut volumes = admin.client().volumes().await?;
-    volumes.retain(|volume| is_first || volume.name == name);
+    // A recovery that was given up leaves a volume with an epoch, but without a head.
+    let is_left_over = |volume: &Volume| volume.epoch.0 > 0 && volume.head.datafile.0 == 0;
+    volumes.retain(|volume| (is_first && !is_left_over(volume)) || volume.name == name);
     if let Ok(kit) = RecoveryKit::load(&path)
         && volumes.iter().any(|volume| volume.id == kit.volume_id)
     {

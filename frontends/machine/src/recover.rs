@@ -5,6 +5,7 @@ use crate::frontend::Frontend;
 use crate::init;
 use crate::request::{InitRequest, MachineRequest};
 use crate::setup::Setup;
+use crate::volumes::MachineVolume;
 use anyhow::{Context as _, bail};
 use qsfs_admin::ClusterConnection;
 use qsfs_admin::internal::ClusterChoice;
@@ -115,10 +116,41 @@ pub async fn set_up_recovered(
     setup.run(steps).await
 }
 
+/// Lets `qsfs init` take a machine whose recovery has not ended, if it names another volume. What was recovered stays
+/// in the cluster, so a slip costs nothing.
+pub(crate) fn give_up(setup: &mut Setup, request: &InitRequest) -> anyhow::Result<()> {
+    let machine = &mut setup.machine;
+    if machine.recovery != Some(RecoveryStage::Unfinished) || !machine.metad_exists() {
+        return Ok(());
+    }
+    let former = machine.volume_name().to_owned();
+    let Some(name) = request
+        .volume
+        .as_ref()
+        .filter(|name| name.as_str() != former)
+    else {
+        bail!(
+            "this machine is recovering the volume {former} from a mirror; repeat `qsfs recover mirror` instead. To \
+             give that up and begin with an empty volume, add --volume with another name"
+        );
+    };
+    let kit = init::usual_kit(machine, name)?;
+    machine.recovery = None;
+    *machine.volume_mut() = MachineVolume {
+        name: Some(name.clone()),
+        kit: Some(kit),
+        ..MachineVolume::default()
+    };
+    setup.frontend.notice(&format!(
+        "the recovery of {former} is given up. If `qsfs volume list` shows that volume, `qsfs volume rm {former} \
+         --now` frees its space, and `qsfs recover mirror` without --disk can still finish it"
+    ));
+    Ok(())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::volumes::MachineVolume;
     use RecoveryPlan::{AddVolume, SetUp, StartAgain};
     use RecoveryStage::{Done, Unfinished};
 
