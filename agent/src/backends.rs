@@ -155,6 +155,8 @@ impl OwnBackend {
         };
         let device = self.probe.device();
         let DiskLabel { model, serial } = self.probe.label();
+        // The device number of a disk that is gone may belong to another disk by now.
+        let place = device.place.filter(|_| problem.is_empty());
         let facts = BackendFacts {
             backend: self.id,
             healthy: problem.is_empty(),
@@ -179,6 +181,7 @@ impl OwnBackend {
             path: self.probe.path(),
             model,
             serial,
+            place: place.unwrap_or_default().display().to_string(),
             is_resting: usage.is_resting,
             absent_tails: self.probe.absent_tails(),
             disk_condition: self.probe.disk_condition(),

@@ -142,6 +142,46 @@ trust_ntfy() {
   install -D -m 644 "$work/ntfy.crt" "$work/$1/root/etc/ssl/certs/ca-certificates.crt"
 }
 
+# start_garage: Garage serves the empty bucket my-bucket on the switch, and $work/bucket.env has the key for it.
+start_garage() {
+  local program key secret
+  program=$(realpath "${CARGO_TARGET_DIR:-target}/tools/s3-servers/bin/garage")
+  key=GK$(openssl rand -hex 12)
+  secret=$(openssl rand -hex 32)
+  ip link set lo up
+  ip address add 10.0.0.100/24 dev switch
+  rm -rf "$work/garage"
+  cat >"$work/garage.toml" <<END
+metadata_dir = '$work/garage/meta'
+data_dir = '$work/garage/data'
+db_engine = 'sqlite'
+replication_factor = 1
+rpc_secret = '$(openssl rand -hex 32)'
+rpc_bind_addr = '127.0.0.1:3901'
+rpc_public_addr = '127.0.0.1:3901'
+[s3_api]
+s3_region = 'garage'
+api_bind_addr = '10.0.0.100:3900'
+END
+  cat >"$work/bucket.env" <<END
+AWS_ACCESS_KEY_ID=$key
+AWS_SECRET_ACCESS_KEY=$secret
+AWS_REGION=garage
+AWS_ENDPOINT_URL=http://10.0.0.100:3900
+END
+  local garage=(env RUST_LOG=warn "$program" -c "$work/garage.toml")
+  "${garage[@]}" server &
+  disown
+  until "${garage[@]}" status &>/dev/null; do kill -0 $!; sleep 0.1; done
+  {
+    "${garage[@]}" layout assign -z home -c 10G "$("${garage[@]}" node id -q | cut -c -16)"
+    "${garage[@]}" layout apply --version 1
+    "${garage[@]}" key import --yes "$key" "$secret"
+    "${garage[@]}" bucket create my-bucket
+    "${garage[@]}" bucket allow --read --write my-bucket --key "$key"
+  } >/dev/null
+}
+
 # connect_to_switch MACHINE NUMBER: gives the machine the address 10.0.0.NUMBER.
 connect_to_switch() {
   ip netns add "$1"

@@ -12,10 +12,11 @@ pub use crate::join::{JoinSettings, join_with};
 pub use crate::signatures::{Signatures, UnknownSignatures};
 pub use qsfs_types::internal::{
     AbsentTails, BackendClaim, BranchPage, BreakKind, CLIENT_PREFIX_BYTES, ClusterClock,
-    DatafileSpan, DiskCheck, DiskCondition, DiskWitness, Homes, JoinPreview, KEY_WAS_ROTATED,
-    MIRROR_CHECK_EVERY_MS, MirrorReport, OFFSITE_WITHIN_MS, OffsiteStatus, POSITION_BYTES_MAX,
-    PUT_OFF_MAX, PositionOrder, PreviewRequest, SafeState, SetAsideStatus, SnapshotRange,
-    StorageClaim, StorageKind, SurvivingState, TimeGap, UnrecordedBreaks, VolumeBreak,
-    VolumeBreaks, VolumeCapacity, VolumeFork, VolumeForks, VolumeLocations, VolumeSegment,
-    VolumeStorage, WitnessedTime, are_related_holders, expected_shares, with_local_admin,
+    DatafileSpan, DiskCheck, DiskCondition, DiskWitness, GATEWAY_CLUSTER_HEADER, Homes,
+    JoinPreview, KEY_WAS_ROTATED, MIRROR_CHECK_EVERY_MS, MirrorReport, OFFSITE_WITHIN_MS,
+    OffsiteStatus, POSITION_BYTES_MAX, PUT_OFF_MAX, PositionOrder, PreviewRequest, SafeState,
+    SetAsideStatus, SnapshotRange, StorageClaim, StorageKind, SurvivingState, TimeGap,
+    UnrecordedBreaks, VolumeBreak, VolumeBreaks, VolumeCapacity, VolumeFork, VolumeForks,
+    VolumeLocations, VolumeSegment, VolumeStorage, WitnessedTime, are_related_holders,
+    expected_shares, with_local_admin,
 };

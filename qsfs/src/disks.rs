@@ -109,8 +109,10 @@ impl GivenDisks {
             };
             find::add_new(&mut backends, found);
             for address in addresses {
-                if mirrors.iter().all(|known| known.address != address) {
-                    mirrors.push(GivenMirror::new(address, credentials)?);
+                for mirror in GivenMirror::find(address, credentials, kit.volume_id)? {
+                    if mirrors.iter().all(|known| known.address != mirror.address) {
+                        mirrors.push(mirror);
+                    }
                 }
             }
         }

@@ -70,8 +70,8 @@ pub(crate) struct MirrorArguments {
     /// Check the mirror now, instead of once a week; `all` downloads every object
     #[arg(long, value_name = "DEPTH", num_args = 0..=1, require_equals = true, default_missing_value = "sample")]
     check: Option<CheckArgument>,
-    /// Begin a mirror, although the target had one before or seems to lack its disk; or take it back from another
-    /// cluster
+    /// Begin a mirror, although the target had one before or seems to lack its disk; take it back from another
+    /// cluster; or end the warning of lost states
     #[arg(long, conflicts_with = "follow")]
     create: bool,
     /// Let the present states expire although the volume has shrunk to less than half of their size
@@ -218,7 +218,8 @@ pub(crate) async fn run(arguments: MirrorArguments, cluster: &ClusterChoice) -> 
     let volume = metad.volume(&arguments.volume).await?;
     let address = address.above(volume.id);
     if let MirrorAddress::Directory(dir) = &address {
-        inside::check(dir, identity.current().cluster()).await?;
+        let backends = metad.status().await?.backends;
+        inside::check(dir, identity.current().cluster(), &backends).await?;
     }
     let place = place_of(address.clone(), arguments.credentials.as_deref())?;
     let options = arguments.options(&address, &place);
@@ -273,8 +274,8 @@ pub(crate) async fn run(arguments: MirrorArguments, cluster: &ClusterChoice) -> 
     }
     if report.emptied_ms > 0 {
         let text = format!(
-            "the mirror had lost all its states on {}, and was begun anew. Find out what has deleted them, and run \
-             this once with --create to end the warning",
+            "the mirror had lost states on {} that no copier has deleted; `qsfs extract --list` shows those that it \
+             has now. Find out what has deleted them, and run this once with --create to end the warning",
             units::date(report.emptied_ms)
         );
         return Err(CommandError::new(ErrorKind::FindingsRemain, text).into());
@@ -360,7 +361,7 @@ fn describe(
     if report.held_states > 0 {
         text += &format!(
             "note: the volume has shrunk to less than half, so the mirror keeps {} beyond --keep; if that was \
-             intended, run this once with --accept-shrink\n",
+             intended, let compaction free the space, and run this once with --accept-shrink\n",
             counted(report.held_states, "state")
         );
     }

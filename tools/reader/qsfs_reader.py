@@ -824,7 +824,8 @@ def counted_epochs(mirror: Path, state: Iterable[str]) -> dict[int, int]:
     epochs: dict[int, int] = {}
     for first_id, list_hash in re.findall(r"^list ([0-9a-f]{16}) ([0-9a-f]{32})$", "\n".join(state), re.MULTILINE):
         if int(first_id, 16) <= COUNTED_ID_MAX:
-            names = object_names(read_hashed_lines(mirror / "lists" / list_hash) or [])
+            copies = (mirror / "lists" / (prefix + list_hash) for prefix in ("", "spare-"))
+            names = object_names(next(filter(None, map(read_hashed_lines, copies)), []))
             epochs |= {name.datafile: name.epoch for name in names if name.datafile <= COUNTED_ID_MAX}
     return epochs
 

@@ -245,15 +245,16 @@ impl LastHeartbeat {
     }
 }
 
-/// Removes the path, the model and the serial number of each backend, if an earlier heartbeat of this session has told
-/// the same. The leader remembers them.
-fn leave_out_known_names(facts: &mut [BackendFacts], told: &mut BTreeMap<BackendId, [String; 3]>) {
+/// Removes the path, the model, the serial number and the place of each backend, if an earlier heartbeat of this
+/// session has told the same. The leader remembers them.
+fn leave_out_known_names(facts: &mut [BackendFacts], told: &mut BTreeMap<BackendId, [String; 4]>) {
     for facts in facts {
-        let names = [&facts.path, &facts.model, &facts.serial].map(String::clone);
+        let names = [&facts.path, &facts.model, &facts.serial, &facts.place].map(String::clone);
         if told.insert(facts.backend, names.clone()) == Some(names) {
             facts.path.clear();
             facts.model.clear();
             facts.serial.clear();
+            facts.place.clear();
         }
     }
 }

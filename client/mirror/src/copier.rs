@@ -17,6 +17,7 @@ mod reporter;
 mod source;
 mod spares;
 mod transfer;
+mod vanished;
 
 use crate::error::MirrorError;
 use crate::format::state::StateFile;
@@ -176,6 +177,7 @@ impl Copier {
         async move {
             let mut backoff = Backoff::new(FAILURE_PAUSE, FAILURE_PAUSE_MAX);
             let mut last_problem = String::new();
+            let mut was_tail_absent = false;
             loop {
                 let began = Instant::now();
                 // A pruning reads every state, so it waits until several have expired.
@@ -199,6 +201,15 @@ impl Copier {
                         backoff.next_pause().min(interval)
                     }
                 };
+                let is_tail_absent = self.inventory.is_tail_absent;
+                match (std::mem::replace(&mut was_tail_absent, is_tail_absent), is_tail_absent) {
+                    (false, true) => tracing::warn!(
+                        "the volume has the finding TAIL_ABSENT: changes that the mirror lacks may be only on an \
+                         absent disk; follow the advice of `qsfs status`"
+                    ),
+                    (true, false) => tracing::info!("the finding TAIL_ABSENT has ended"),
+                    _ => {}
+                }
                 self.pause(pause).await;
             }
         }
@@ -353,13 +364,21 @@ impl Copier {
     /// Lists the states, and all other files too if somebody else has changed the mirror. Returns whether it has.
     async fn look(&mut self) -> Result<bool, MirrorError> {
         let catalog = self.mirror.catalog().await?;
+        if self.mirror.target.cluster() == Some(self.source.cluster()) {
+            return Err(MirrorError::OwnGateway);
+        }
         self.looked_at = Some(Instant::now());
         if self.holdings.is_listed && catalog.is_like(&self.holdings.catalog) {
             self.holdings.catalog = catalog;
             return Ok(false);
         }
         self.holdings.list(&self.mirror, catalog).await?;
+        let has_lost_states = self.has_lost_states().await?;
         self.remove_leftover_states().await?;
+        if self.options.create {
+            // Otherwise a running copier would report the loss again that the owner has just acknowledged.
+            self.note_gone(&[]).await?;
+        }
         if self.holdings.objects.is_empty() {
             self.mirror
                 .put_text(README_FILE, readme(&self.volume_name))
@@ -368,8 +387,12 @@ impl Copier {
         self.reporter.note_target_works();
         self.reporter.change(|report| {
             report.is_unplugged = false;
-            if report.states > 0 && self.holdings.catalog.states.is_empty() {
-                tracing::warn!("the mirror has none of its former states, and is begun anew");
+            if has_lost_states {
+                tracing::warn!(
+                    before = report.states,
+                    now = self.holdings.catalog.states.len(),
+                    "the mirror has lost states that no copier has deleted"
+                );
                 report.emptied_ms = self.source.metad.clock().now_ms();
                 // The last check was one of the former files.
                 report.checked_ms = 0;

@@ -14,6 +14,12 @@ pub enum MirrorError {
     /// The address of the target or its credentials cannot be used.
     #[error("{0}")]
     Usage(String),
+    /// The bucket belongs to the cluster that is to be copied.
+    #[error(
+        "the bucket is served by an S3 gateway of this cluster, so it would be no copy outside the cluster; choose \
+         another server. A mirror that is there already can still be read"
+    )]
+    OwnGateway,
     /// The directory is not where it was, or its disk is not mounted.
     #[error(
         "{} has no mirror of this volume, and {reason}; mount its disk, or begin a new mirror there by running \
@@ -133,7 +139,7 @@ impl MirrorError {
     /// Returns the kind, from which the exit code follows.
     pub const fn kind(&self) -> ErrorKind {
         match self {
-            Self::Usage(_) => ErrorKind::Usage,
+            Self::Usage(_) | Self::OwnGateway => ErrorKind::Usage,
             Self::Metad(error) => error.kind(),
             Self::Continued => ErrorKind::Held,
             Self::Missing(_)

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! qsfs-VOLUMEID/objects/XX/NAME   one for each datafile, and two for a journal or a checkpoint
-//!               lists/HASH        the names of about a thousand datafiles with file contents
+//!               lists/HASH        the names of about a thousand datafiles with file contents, twice
 //!               states/NAME       the journals and the lists of one state, twice; and the marks of copiers
 //! ```
 

@@ -9,7 +9,7 @@
 //! Invariants:
 //! - A state is written after all that it names, and deleted before any of that. Only datafiles with file
 //!   contents that the cluster has lost may be missing, and the state before such a gap stays.
-//! - States, journals and checkpoints are stored twice.
+//! - States, lists, journals and checkpoints are stored twice.
 //! - Two objects with one name have the same meaning, so a repeated or a concurrent upload does no harm.
 //! - The copier has no key and no files of its own. It learns all from the cluster and from the target.
 //!

@@ -3,16 +3,16 @@
 use crate::error::MirrorError;
 use crate::format::catalog::Catalog;
 use crate::format::object::{HASH_BYTES, MirroredDatafile};
-use crate::format::state::{DatafileList, MirrorState, StateCopy, StateFile, TextHash, parse_list};
+use crate::format::state::{DatafileList, MirrorState, StateFile, TextCopy, TextHash, parse_list};
 use crate::format::{LISTS_DIR, OBJECTS_DIR, README_FILE, STATES_DIR};
 use crate::sent_parts::SentParts;
 use crate::target::fault::FaultCause;
-use crate::target::{Contents, MirrorPlace, Target};
+use crate::target::{Contents, MirrorPlace, Target, Uplink};
 use bytes::Bytes;
 use futures::future::{FutureExt, join_all};
 use futures::stream::{self, StreamExt, TryStreamExt};
 use parking_lot::Mutex;
-use qsfs_link::{Limit, Throttle};
+use qsfs_link::Limit;
 use qsfs_proto::backoff::Backoff;
 use qsfs_zstor::codec::ObjectHeader;
 use qsfs_zstor::id::VolumeId;
@@ -34,6 +34,7 @@ const VERIFY_BYTES: u64 = 16 << 20;
 /// The mirror of one volume.
 pub struct Mirror {
     pub(crate) target: Box<dyn Target>,
+    pub(crate) uplink: Arc<Uplink>,
     /// The volume that is mirrored.
     pub volume: VolumeId,
     /// The objects that the server has failed for, while it delivered other files.
@@ -53,11 +54,11 @@ impl Mirror {
         volume: VolumeId,
         upload_limit: Limit,
     ) -> Result<Self, MirrorError> {
-        let throttle = Arc::new(Throttle::default());
-        throttle.set_limit(upload_limit);
-        let target = place.open(volume, throttle)?;
+        let uplink = Arc::new(Uplink::new(upload_limit));
+        let target = place.open(volume, Arc::clone(&uplink))?;
         Ok(Self {
             target,
+            uplink,
             volume,
             withheld: Mutex::default(),
         })
@@ -94,7 +95,8 @@ impl Mirror {
         Ok(objects)
     }
 
-    pub(crate) async fn lists(&self) -> Result<BTreeSet<TextHash>, MirrorError> {
+    /// Lists the files of the lists.
+    pub(crate) async fn lists(&self) -> Result<BTreeSet<(TextHash, TextCopy)>, MirrorError> {
         let mut lists = BTreeSet::new();
         self.target
             .list(LISTS_DIR, &mut |file| {
@@ -119,41 +121,44 @@ impl Mirror {
         Err(MirrorError::Damaged(path))
     }
 
-    async fn read_text(&self, path: String, hash: TextHash) -> Result<Bytes, MirrorError> {
-        self.read(path, None, |text| {
-            (TextHash::of(&text) == hash).then_some(text)
-        })
-        .await
-    }
-
-    /// Returns the text of a state from one of its files.
-    pub(crate) async fn read_state_copy(
+    /// Returns the text of a state or of a list from one of its files.
+    pub(crate) async fn read_copy(
         &self,
-        file: StateFile,
-        copy: StateCopy,
+        path: String,
+        hash: TextHash,
+        copy: TextCopy,
     ) -> Result<Bytes, MirrorError> {
-        let accept = |read| Some(copy.convert(read)).filter(|text| TextHash::of(text) == file.hash);
-        self.read(copy.path(file), None, accept).await
+        let accept = |read| Some(copy.convert(read)).filter(|text| TextHash::of(text) == hash);
+        self.read(path, None, accept).await
     }
 
-    pub(crate) async fn put_state_copy(
+    pub(crate) async fn put_copy(
         &self,
-        file: StateFile,
-        copy: StateCopy,
+        path: &str,
+        copy: TextCopy,
         text: Bytes,
     ) -> Result<(), MirrorError> {
-        self.put_bytes(&copy.path(file), copy.convert(text)).await
+        self.put_bytes(path, copy.convert(text)).await
     }
 
-    /// Reads a state. Its spare is tried after any error, because some servers fail a request for a damaged file.
-    pub async fn read_state(&self, file: StateFile) -> Result<MirrorState, MirrorError> {
-        let text = match self.read_state_copy(file, StateCopy::Original).await {
-            Ok(text) => text,
-            Err(first) => {
-                let spare = self.read_state_copy(file, StateCopy::Spare).await;
-                spare.map_err(|second| if second.is_loss() { first } else { second })?
-            }
+    /// The spare is tried after any error, because some servers fail a request for a damaged file.
+    async fn read_text(
+        &self,
+        [original, spare]: [String; 2],
+        hash: TextHash,
+    ) -> Result<Bytes, MirrorError> {
+        let first = match self.read_copy(original, hash, TextCopy::Original).await {
+            Err(error) => error,
+            read => return read,
         };
+        let spare = self.read_copy(spare, hash, TextCopy::Spare).await;
+        spare.map_err(|second| if second.is_loss() { first } else { second })
+    }
+
+    /// Reads a state from either of its files.
+    pub async fn read_state(&self, file: StateFile) -> Result<MirrorState, MirrorError> {
+        let paths = TextCopy::BOTH.map(|copy| copy.path(file));
+        let text = self.read_text(paths, file.hash).await?;
         MirrorState::decode(&text).ok_or_else(|| MirrorError::NewerFormat(file.path()))
     }
 
@@ -169,7 +174,8 @@ impl Mirror {
         &self,
         hash: TextHash,
     ) -> Result<Vec<MirroredDatafile>, MirrorError> {
-        let text = self.read_text(hash.list_path(), hash).await?;
+        let paths = TextCopy::BOTH.map(|copy| copy.list_path(hash));
+        let text = self.read_text(paths, hash).await?;
         parse_list(&text).ok_or_else(|| MirrorError::NewerFormat(hash.list_path()))
     }
 

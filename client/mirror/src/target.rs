@@ -13,13 +13,14 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use credentials::BucketAccess;
 use futures::stream::BoxStream;
-use qsfs_link::Throttle;
+use qsfs_link::{Class, Limit, Throttle};
 use qsfs_proto::internal::ServerTrust;
-use qsfs_zstor::id::VolumeId;
+use qsfs_zstor::id::{ClusterId, VolumeId};
 use std::fmt;
 use std::ops::Range;
 use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 /// An upload holds at most this much in memory. A datafile of the default size fits, and so takes one request.
 pub(crate) const PART_BYTES: u64 = 66 << 20;
@@ -32,6 +33,32 @@ const SEARCHED_DIRECTORIES_MAX: usize = 1_000;
 
 /// The bytes of a file that is being stored. An error ends the upload, and leaves no file.
 pub(crate) type Contents<'a> = BoxStream<'a, Result<Bytes, MirrorError>>;
+
+/// Keeps the uploads to one target within their rate, and counts their bytes.
+#[derive(Debug, Default)]
+pub(crate) struct Uplink {
+    throttle: Throttle,
+    sent_bytes: AtomicU64,
+}
+
+impl Uplink {
+    pub(crate) fn new(limit: Limit) -> Self {
+        let uplink = Self::default();
+        uplink.throttle.set_limit(limit);
+        uplink
+    }
+
+    /// Waits until so many bytes may be sent.
+    async fn admit(&self, bytes: u64) {
+        self.throttle.admit(Class::Push, bytes).await;
+        self.sent_bytes.fetch_add(bytes, Ordering::Relaxed);
+    }
+
+    /// Returns the bytes of all uploads so far, also of those that are under way or have failed.
+    pub(crate) fn sent_bytes(&self) -> u64 {
+        self.sent_bytes.load(Ordering::Relaxed)
+    }
+}
 
 /// A file in a listing.
 #[derive(Debug)]
@@ -69,6 +96,11 @@ pub(crate) trait Target: Send + Sync {
 
     fn clock(&self) -> TargetClock {
         TargetClock::MayBeShared
+    }
+
+    /// Returns the cluster whose S3 gateway has answered the requests so far, if it is one.
+    fn cluster(&self) -> Option<ClusterId> {
+        None
     }
 
     /// Makes the target ready for writing.
@@ -237,14 +269,35 @@ pub enum MirrorPlace {
 }
 
 impl MirrorPlace {
+    /// Returns the targets with a mirror of a volume that lie nearest below this prefix of a bucket. The list is empty
+    /// if the prefix has such a mirror itself, if none is found, and for a directory.
+    pub async fn search_below(self, volume: VolumeId) -> Result<Vec<MirrorAddress>, MirrorError> {
+        let Self::Bucket {
+            bucket,
+            prefix,
+            access,
+            tls,
+        } = self
+        else {
+            return Ok(Vec::new());
+        };
+        let searched = bucket::BucketTarget::new(&bucket, prefix, access, tls, Arc::default())?;
+        let prefixes = searched.prefixes_with(&volume_dir(volume)).await?;
+        let address = |prefix| MirrorAddress::Bucket {
+            bucket: bucket.clone(),
+            prefix,
+        };
+        Ok(prefixes.into_iter().map(address).collect())
+    }
+
     pub(crate) fn open(
         self,
         volume: VolumeId,
-        throttle: Arc<Throttle>,
+        uplink: Arc<Uplink>,
     ) -> Result<Box<dyn Target>, MirrorError> {
         let name = volume_dir(volume);
         Ok(match self {
-            Self::Directory(dir) => Box::new(directory::DirectoryTarget::new(dir, &name, throttle)),
+            Self::Directory(dir) => Box::new(directory::DirectoryTarget::new(dir, &name, uplink)),
             Self::Bucket {
                 bucket,
                 prefix,
@@ -255,7 +308,7 @@ impl MirrorPlace {
                     .trim_start_matches('/')
                     .to_owned();
                 Box::new(bucket::BucketTarget::new(
-                    &bucket, root, access, tls, throttle,
+                    &bucket, root, access, tls, uplink,
                 )?)
             }
         })

@@ -34,7 +34,10 @@ use crate::space_check::VolumeSpace;
 use crate::store::LocalStore;
 use crate::store::layout::Stage;
 use crate::volume_store::VolumeStore;
-use choose::{DatafileUse, IGNORED_PART, Pressure, choose, choose_across_homes, choose_retained};
+use choose::{
+    CHEAP_LIVE_PERCENT, DatafileUse, IGNORED_PART, Pressure, choose, choose_across_homes,
+    choose_retained,
+};
 use join::JoinSearch;
 use limit::CopyAllowance;
 use parking_lot::Mutex;
@@ -186,6 +189,20 @@ impl Compaction {
     /// Bytes that compaction has copied since the mount began.
     pub fn copied_bytes(&self) -> u64 {
         self.copied_bytes.load(Ordering::Relaxed)
+    }
+
+    /// Estimates the committed bytes that nothing uses, if they are more than any compaction would leave, and returns 0
+    /// otherwise. A mirror cannot see these bytes without the key. Returns `None` until the datafiles are known.
+    pub(crate) fn excess_dead_bytes(&self) -> Option<u64> {
+        let stored = Some(self.committed.total()).filter(|total| total.plain > 0)?;
+        let namespace = self.filesystem.namespace();
+        let live = namespace
+            .file_bytes()
+            .saturating_add(namespace.snapshot_bytes());
+        let dead = stored.plain.saturating_sub(live).max(stored.dead);
+        let is_excess = dead > stored.plain / 100 * (100 - CHEAP_LIVE_PERCENT)
+            && dead > self.local.usual_datafile_bytes() / IGNORED_PART;
+        Some(if is_excess { dead } else { 0 })
     }
 
     pub(crate) fn limit(&self) -> CompactionLimit {

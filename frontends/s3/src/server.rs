@@ -10,6 +10,7 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use qsfs_shared::{ByteStream, SharedMount};
+use qsfs_zstor::id::ClusterId;
 use s3s::StdError;
 use std::convert::Infallible;
 use std::io;
@@ -49,6 +50,8 @@ pub struct GatewayOptions {
     pub domains: Vec<String>,
     /// A multipart upload is removed when it has got no part for this long.
     pub abort_uploads_after: Duration,
+    /// The cluster of the volume. Answers to signed requests name it, so that its own mirrors can refuse the gateway.
+    pub cluster: Option<ClusterId>,
 }
 
 impl Default for GatewayOptions {
@@ -57,6 +60,7 @@ impl Default for GatewayOptions {
             certificate: None,
             domains: Vec::new(),
             abort_uploads_after: Duration::from_secs(7 * 24 * 3600),
+            cluster: None,
         }
     }
 }
@@ -98,6 +102,7 @@ impl Gateway {
                 store.clone(),
                 &options.domains,
                 options.certificate.is_some(),
+                options.cluster,
             ),
             idle: Arc::default(),
             certificate: options.certificate,

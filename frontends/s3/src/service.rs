@@ -22,6 +22,8 @@ use http_body_util::BodyExt;
 use http_body_util::combinators::UnsyncBoxBody;
 use hyper::body::Incoming;
 use qsfs_fs::namespace::Ino;
+use qsfs_proto::internal::GATEWAY_CLUSTER_HEADER;
+use qsfs_zstor::id::ClusterId;
 use s3s::auth::SimpleAuth;
 use s3s::config::{S3Config, StaticConfigProvider};
 use s3s::service::{S3Service, S3ServiceBuilder};
@@ -87,13 +89,19 @@ pub(crate) struct HttpService {
     store: ObjectStore,
     domains: BucketDomains,
     has_tls: bool,
+    cluster: Option<HeaderValue>,
     requests: Allowance,
     xml_room: Allowance,
     s3: S3Service,
 }
 
 impl HttpService {
-    pub(crate) fn new(store: ObjectStore, domains: &[String], has_tls: bool) -> Self {
+    pub(crate) fn new(
+        store: ObjectStore,
+        domains: &[String],
+        has_tls: bool,
+        cluster: Option<ClusterId>,
+    ) -> Self {
         let mut builder = S3ServiceBuilder::new(store.clone());
         // s3s gets no signatures, but without a source of keys it would skip the check of access.
         builder.set_auth(SimpleAuth::new());
@@ -115,6 +123,7 @@ impl HttpService {
             store,
             domains: BucketDomains([domains, &["localhost".to_owned()]].concat()),
             has_tls,
+            cluster: cluster.and_then(|id| id.to_string().try_into().ok()),
             requests: Allowance::new(REQUESTS_MAX),
             xml_room: Allowance::new(XML_ROOM_BYTES),
             s3: builder.build(),
@@ -161,6 +170,13 @@ impl HttpService {
         let headers = response.headers_mut();
         headers.extend(cors.unwrap_or_default());
         headers.insert(VARY, ORIGIN.into());
+        if let Some(cluster) = &self.cluster
+            && request
+                .as_ref()
+                .is_some_and(|request| request.key.is_some())
+        {
+            headers.insert(GATEWAY_CLUSTER_HEADER, cluster.clone());
+        }
         // hyper ends a connection whose body was not read, and the client must know that before its next request. A
         // client that has waited in vain for "100 Continue" may be out of step with its connection too.
         if (!is_empty && status.as_u16() >= 400) || (is_empty && head.headers.contains_key(EXPECT))

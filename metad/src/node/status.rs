@@ -864,6 +864,7 @@ fn volume_inputs(
             snapshots: said.snapshots,
             needs_locations: view.needs_locations(volume),
             snapshot_bytes: said.snapshot_bytes,
+            excess_dead_bytes: said.excess_dead_bytes,
         },
         push_interval_ms: volume.settings.push_interval_ms,
         push_blocked,
@@ -899,6 +900,7 @@ fn backend_status(
         path: facts.map(|facts| facts.path.clone()).unwrap_or_default(),
         model: facts.map(|facts| facts.model.clone()).unwrap_or_default(),
         serial: facts.map(|facts| facts.serial.clone()).unwrap_or_default(),
+        place: facts.map(|facts| facts.place.clone()).unwrap_or_default(),
         ..BackendStatus::in_state(state)
     }
 }

@@ -329,6 +329,7 @@ arb_struct!(ClientReport {
     slowdown,
     wanted_bytes,
     snapshots,
+    excess_dead_bytes,
 });
 arb_struct!(OverdueSnapshot { late_s, problem });
 arb_enum!(FsyncMode: |_| Self::Local, |_| Self::Remote, |r| Self::Degrade(Arb::arb(r)));
@@ -477,6 +478,7 @@ arb_struct!(BackendFacts {
     overdrawn_bytes,
     model,
     serial,
+    place,
 });
 arb_struct!(AddressCheck {
     agent,
@@ -721,6 +723,7 @@ arb_struct!(VolumeStatus {
     depends_on,
     snapshots,
     needs_locations,
+    excess_dead_bytes,
     mirrors,
     to_reencode,
     name,
@@ -787,6 +790,7 @@ arb_struct!(BackendStatus {
     path,
     model,
     serial,
+    place,
     free_bytes,
     id,
     location,

@@ -200,6 +200,7 @@ wire_struct!(ClientReport {
     slowdown,
     wanted_bytes,
     snapshots,
+    excess_dead_bytes,
 });
 wire_struct!(OverdueSnapshot { late_s, problem });
 super::wire_oneof!(FsyncMode in fsync_mode; fields {} values { Degrade } units { Local, Remote });
@@ -348,6 +349,7 @@ wire_struct!(BackendFacts {
     overdrawn_bytes,
     model,
     serial,
+    place,
 });
 wire_struct!(AddressCheck {
     agent,
@@ -587,6 +589,7 @@ wire_struct!(VolumeStatus {
     depends_on,
     snapshots,
     needs_locations,
+    excess_dead_bytes,
     mirrors,
     name,
     policy,
@@ -672,6 +675,7 @@ wire_struct!(BackendStatus {
     path,
     model,
     serial,
+    place,
     id,
     location,
     node,

@@ -6,7 +6,7 @@ pub use crate::api::custody::BackendClaim;
 pub use crate::api::forks::{BranchPage, VolumeFork, VolumeForks};
 pub use crate::api::homes::Homes;
 pub use crate::api::join_preview::{JoinPreview, PreviewRequest};
-pub use crate::api::mirror::{MIRROR_CHECK_EVERY_MS, MirrorReport};
+pub use crate::api::mirror::{GATEWAY_CLUSTER_HEADER, MIRROR_CHECK_EVERY_MS, MirrorReport};
 pub use crate::api::storage_limit::{StorageClaim, StorageKind, VolumeStorage};
 pub use crate::api::tail::{AbsentTails, KEY_WAS_ROTATED, VolumeSegment};
 pub use crate::api::volume::{CLIENT_PREFIX_BYTES, are_related_holders};

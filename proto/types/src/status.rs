@@ -230,6 +230,10 @@ pub struct VolumeStatus {
     /// The locations whose loss would cost files now.
     #[serde(default)]
     pub needs_locations: Vec<String>,
+    /// The part of `bytes` that no file or snapshot uses if that is well over half, as while compaction is paused, and
+    /// otherwise 0. It is as last reported by the writer, and null if that is not known.
+    #[serde(default)]
+    pub excess_dead_bytes: Option<u64>,
 }
 
 impl VolumeStatus {
@@ -346,6 +350,10 @@ pub struct BackendStatus {
     /// The serial number of that disk; empty if it is not known.
     #[serde(default)]
     pub serial: String,
+    /// The directory as `KERNEL/DEVICE/PATH IN THE FILESYSTEM`, which is the same in all containers of its machine;
+    /// empty if it is not known.
+    #[serde(default)]
+    pub place: String,
 }
 
 impl BackendStatus {

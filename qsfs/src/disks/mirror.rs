@@ -13,8 +13,11 @@ use qsfs_recovery::internal::{
     DiskError, DiskVolume, ListedState, MirrorSet, StateRemark, VolumeMirror, WantedState,
 };
 use qsfs_volume::kit::RecoveryKit;
+use qsfs_zstor::id::{DatafileId, Epoch, VolumeId};
 use std::cmp::Reverse;
+use std::collections::BTreeMap;
 use std::path::Path;
+use tokio::runtime::Handle;
 
 /// A mirror that a user has given with `--from`.
 pub(crate) struct GivenMirror {
@@ -23,9 +26,28 @@ pub(crate) struct GivenMirror {
 }
 
 impl GivenMirror {
-    pub(super) fn new(address: MirrorAddress, credentials: Option<&Path>) -> anyhow::Result<Self> {
-        let place = place_of(address.clone(), credentials)?;
-        Ok(Self { address, place })
+    /// Returns the mirror at this address, or else those below its prefix in a bucket. Blocks.
+    pub(super) fn find(
+        address: MirrorAddress,
+        credentials: Option<&Path>,
+        volume: VolumeId,
+    ) -> anyhow::Result<Vec<Self>> {
+        let at = |address: MirrorAddress| -> anyhow::Result<Self> {
+            let place = place_of(address.clone(), credentials)?;
+            Ok(Self { address, place })
+        };
+        let given = at(address)?;
+        let searching = Box::pin(given.place.clone().search_below(volume));
+        let below = tokio::task::block_in_place(|| Handle::current().block_on(searching));
+        match below {
+            Ok(below) if !below.is_empty() => below.into_iter().map(at).collect(),
+            Ok(_) => Ok(vec![given]),
+            Err(error) => {
+                // The key may be limited to the mirror. Any other problem shows again when the mirror is read.
+                tracing::debug!(%error, "cannot search below the given prefix");
+                Ok(vec![given])
+            }
+        }
     }
 }
 
@@ -46,26 +68,33 @@ pub(super) fn open_all(given: &[GivenMirror], kit: &RecoveryKit) -> anyhow::Resu
     Ok(set)
 }
 
-/// Returns the position of each mirror that has the wanted state, with its states up to that one. The mirror with the
-/// newest state comes first, and there is at least one. Numbers are those of the first given mirror.
+/// Sorts the states of several mirrors, the newest first. The last value is the position of the mirror.
+type StateRank = (Reverse<(u64, Epoch, DatafileId)>, usize);
+
+async fn rank(mirrors: &[VolumeMirror], at: usize, file: StateFile) -> StateRank {
+    // Times are whole seconds, so the heads decide between states of one second.
+    let (id, epoch) = match mirrors {
+        [_] => Default::default(),
+        _ => mirrors[at].head_of(file).await.unwrap_or_default(),
+    };
+    (Reverse((file.time_ms, epoch, id)), at)
+}
+
+/// Returns the states up to the wanted one of each mirror that has it, by the rank of that state. There is at least
+/// one such mirror. Numbers are those of the first given mirror.
 async fn candidates(
     mirrors: &[VolumeMirror],
     wanted: Option<DiskState>,
-) -> anyhow::Result<Vec<(usize, Vec<StateFile>)>> {
+) -> anyhow::Result<BTreeMap<StateRank, Vec<StateFile>>> {
     let is_number = matches!(wanted, Some(DiskState::Retained(StateName::Number(_))));
     let asked = if is_number { &mirrors[..1] } else { mirrors };
-    let mut candidates = Vec::new();
+    let mut candidates = BTreeMap::new();
     let mut refusal = None;
     for (at, mirror) in asked.iter().enumerate() {
         let mut states = mirror.states().await.map_err(failure)?;
         match cut_after(&mut states, wanted) {
             Ok(last) => {
-                // Times are whole seconds, so the heads decide between states of one second.
-                let (id, epoch) = match asked.len() {
-                    1 => Default::default(),
-                    _ => mirror.head_of(last).await.unwrap_or_default(),
-                };
-                candidates.push((Reverse((last.time_ms, epoch, id)), at, states));
+                candidates.insert(rank(asked, at, last).await, states);
             }
             Err(error) => refusal = refusal.or(Some(error)),
         }
@@ -73,11 +102,7 @@ async fn candidates(
     if candidates.is_empty() {
         return Err(refusal.unwrap_or_else(|| failure(DiskError::EmptyMirror)));
     }
-    candidates.sort();
-    Ok(candidates
-        .into_iter()
-        .map(|(_, at, states)| (at, states))
-        .collect())
+    Ok(candidates)
 }
 
 /// Lists the datafiles of the newest state of any mirror, or of an earlier one.
@@ -85,7 +110,8 @@ pub(super) async fn list_state(
     mirrors: &[VolumeMirror],
     wanted: Option<DiskState>,
 ) -> anyhow::Result<(ListedState, StateFile)> {
-    let (mirror, mut states) = candidates(mirrors, wanted).await?.swap_remove(0);
+    let newest = candidates(mirrors, wanted).await?.pop_first();
+    let ((_, mirror), mut states) = newest.ok_or_else(|| failure(DiskError::EmptyMirror))?;
     let file = cut_after(&mut states, None)?;
     match Box::pin(mirrors[mirror].list_state(file)).await {
         Err(error) if error.kind() == ErrorKind::DataUnavailable => {
@@ -103,7 +129,19 @@ pub(super) async fn open_state(
     hide_snapshots: bool,
 ) -> anyhow::Result<(DiskVolume, ChosenMirrorState)> {
     let mut lost: Option<DiskError> = None;
-    for (mirror, states) in candidates(mirrors, wanted).await? {
+    let mut candidates = candidates(mirrors, wanted).await?;
+    while let Some(((_, mirror), mut states)) = candidates.pop_first() {
+        // If this state is lost, another mirror may have a newer one than the state before it.
+        if !candidates.is_empty()
+            && let [.., before, last] = states[..]
+            && let Err(error) = mirrors[mirror].head_of(last).await
+            && error.kind() == ErrorKind::DataUnavailable
+        {
+            lost = lost.or(Some(error));
+            states.pop();
+            candidates.insert(rank(mirrors, mirror, before).await, states);
+            continue;
+        }
         match Box::pin(mirrors[mirror].open_state(&states, hide_snapshots)).await {
             Ok((mut volume, file)) => {
                 volume

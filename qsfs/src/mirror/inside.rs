@@ -1,10 +1,12 @@
 //! Refuses a directory that would be lost together with the cluster.
 
 use crate::exit::CommandError;
-use crate::output::notice;
+use crate::output::{notice, printable};
 use qsfs_agent::internal::MARKER_FILE;
+use qsfs_disk::internal::DirectoryDevice;
 use qsfs_fuse_client::internal::MountId;
 use qsfs_proto::ErrorKind;
+use qsfs_proto::status::{BackendState, BackendStatus};
 use qsfs_volume::control::{self, requests};
 use qsfs_volume::state::ClientFile;
 use qsfs_volume::store::layout::StateDir;
@@ -26,7 +28,11 @@ async fn is_of_cluster(dir: &Path, cluster: ClusterId) -> Option<bool> {
     Some(file.cluster() == cluster.to_string())
 }
 
-pub(super) async fn check(target: &Path, cluster: ClusterId) -> Result<(), CommandError> {
+pub(super) async fn check(
+    target: &Path,
+    cluster: ClusterId,
+    backends: &[BackendStatus],
+) -> Result<(), CommandError> {
     let refuse = |place: &str| {
         let text = format!(
             "{} lies in {place}, so it would be no copy outside the cluster; choose a directory on another disk",
@@ -49,6 +55,21 @@ pub(super) async fn check(target: &Path, cluster: ClusterId) -> Result<(), Comma
                 return refuse(&format!("the metadata node {}", dir.display()));
             }
         }
+    }
+    // A container may see none of those directories, but the kernel tells it where the target lies in its filesystem.
+    let place = DirectoryDevice::of(target).place.unwrap_or_default();
+    // The device number of a backend that is down may belong to another disk by now.
+    let contains = |backend: &&BackendStatus| {
+        backend.is(BackendState::Up)
+            && !backend.place.is_empty()
+            && place.starts_with(&backend.place)
+    };
+    if let Some(backend) = backends.iter().find(contains) {
+        return refuse(&format!(
+            "the backend {} of {}",
+            printable(&backend.path),
+            printable(&backend.node)
+        ));
     }
     let Some(dir) = existing.filter(|dir| MountId::of(dir).is_ok_and(MountId::is_volume)) else {
         return Ok(());

@@ -181,11 +181,15 @@ pub(super) async fn run(
     mut arguments: ServeArguments,
     cluster: &ClusterChoice,
 ) -> anyhow::Result<()> {
-    let gateway_options = arguments.gateway_options()?;
+    let mut gateway_options = arguments.gateway_options()?;
     let named = || arguments.volume_options(cluster);
     arguments.volume =
         pinned_volume::resolve(&arguments.volume, named, WithoutCluster::Fail).await?;
     let options = arguments.volume_options(cluster)?;
+    gateway_options.cluster = options
+        .context
+        .as_ref()
+        .map(qsfs_proto::context::Context::cluster);
     let (listener, url) = arguments.bind().await?;
     daemon::raise_open_file_limit(qsfs_s3::CONNECTIONS_MAX as u64);
     local_volume::check_volume(&options).await?;

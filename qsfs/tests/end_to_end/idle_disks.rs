@@ -173,7 +173,7 @@ fn an_idle_cluster_with_both_kinds_of_mounts_and_a_gateway_writes_nothing() {
 }
 
 /// Runs `qsfs agent set` for every agent.
-fn set_agents(cluster: &DevCluster, options: &str) {
+pub(crate) fn set_agents(cluster: &DevCluster, options: &str) {
     let agents: BTreeSet<_> = cluster
         .backend_dirs()
         .into_iter()

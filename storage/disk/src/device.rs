@@ -66,6 +66,9 @@ pub struct DirectoryDevice {
     pub space: Option<SpaceId>,
     /// For a dataset of ZFS, whose size may be its quota: where the topmost visible dataset of its pool is mounted.
     pub pool_dir: Option<PathBuf>,
+    /// The directory, or else its nearest parent that exists, as `KERNEL/DEVICE/PATH IN THE FILESYSTEM`. Every mount of
+    /// every container gives the same name, also a bind mount that hides the directories above it.
+    pub place: Option<PathBuf>,
 }
 
 /// Identifies free space on this machine. The subvolumes of a btrfs and the datasets of a ZFS pool share theirs, and
@@ -98,6 +101,7 @@ impl DirectoryDevice {
             unsafe_filesystem: mount.unsafe_filesystem(),
             space: Some(mount.space()),
             pool_dir: mount.pool_dir(&read_table().unwrap_or_default()),
+            place: mount.place_of(dir),
         }
     }
 
@@ -120,6 +124,8 @@ impl DirectoryDevice {
 struct MountLine {
     /// `MAJOR:MINOR` of the filesystem. The subvolumes of a btrfs have the same.
     number: String,
+    /// The directory of the filesystem that is mounted. It is `/`, except for bind mounts and subvolumes.
+    root: PathBuf,
     path: PathBuf,
     kind: String,
     source: String,
@@ -146,11 +152,20 @@ impl MountLine {
         let mut fields = filesystem.split(' ').map(str::to_owned);
         Some(Self {
             number: mount.split(' ').nth(2)?.to_owned(),
+            root: mount.split(' ').nth(3)?.replace("\\040", " ").into(),
             path: mount.split(' ').nth(4)?.replace("\\040", " ").into(),
             kind: fields.next()?,
             source: fields.next()?,
             options: fields.next()?,
         })
+    }
+
+    fn place_of(&self, dir: &Path) -> Option<PathBuf> {
+        let real = dir.ancestors().find_map(|dir| dir.canonicalize().ok())?;
+        let mut place = Path::new(&*KERNEL_ID).join(&self.number);
+        place.extend(self.root.strip_prefix("/").ok()?);
+        place.extend(real.strip_prefix(&self.path).ok()?);
+        Some(place)
     }
 
     fn unsafe_filesystem(&self) -> Option<String> {

@@ -16,7 +16,7 @@ use qsfs_zstor::id::Stream;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The states and lists that are read at the same time.
-const READS_MAX: usize = 8;
+pub(super) const READS_MAX: usize = 8;
 /// A sample ends when it has found so many objects, or so many bytes, intact since the last damaged one.
 const SAMPLE_OBJECTS: u64 = 16;
 pub(super) const SAMPLE_BYTES: u64 = 128 << 20;
@@ -27,8 +27,8 @@ pub(super) struct MirrorDamage {
     objects: BTreeSet<MirroredDatafile>,
     lists: Vec<TextHash>,
     states: Vec<StateFile>,
-    /// The number of states of which one file was bad, and was replaced at once.
-    mended_states: u64,
+    /// The number of states and lists of which one file was bad, and was replaced at once.
+    mended_texts: u64,
 }
 
 impl MirrorDamage {
@@ -141,8 +141,9 @@ impl Copier {
         let rotten = self.find_rot(&survey.is_needed).await?;
         self.holdings.rotten.clone_from(&rotten);
         for state in self.lasting_states() {
-            damage.mended_states += u64::from(self.mend_state(state).await?);
+            damage.mended_texts += u64::from(self.mend_state(state).await?);
         }
+        damage.mended_texts += self.mend_lists(survey.lists.into_iter().collect()).await?;
         damage.objects.extend(&rotten);
         if damage.count() == 0 {
             return Ok(damage);
@@ -151,7 +152,7 @@ impl Copier {
         if !self.mirror.catalog().await?.is_like(&self.holdings.catalog) {
             damage = MirrorDamage {
                 objects: rotten.clone(),
-                mended_states: damage.mended_states,
+                mended_texts: damage.mended_texts,
                 ..MirrorDamage::default()
             };
         }
@@ -163,7 +164,7 @@ impl Copier {
             .change(|report| report.lost_objects = damage.count());
         self.holdings
             .lists
-            .retain(|hash| !damage.lists.contains(hash));
+            .retain(|(hash, _)| !damage.lists.contains(hash));
         if self
             .holdings
             .catalog
@@ -282,7 +283,7 @@ impl Copier {
         let lists = damage
             .lists
             .iter()
-            .filter(|hash| self.holdings.lists.contains(hash));
+            .filter(|hash| self.holdings.has_list(**hash));
         let repaired = (objects.count() + lists.count()) as u64;
         let new_gaps = self
             .left_out
@@ -301,7 +302,7 @@ impl Copier {
         self.reporter.change(|report| {
             report.checked_ms = self.source.metad.clock().now_ms();
             report.lost_objects = damage.count() - repaired - given_up + new_gaps;
-            report.repaired_objects = repaired + damage.mended_states;
+            report.repaired_objects = repaired + damage.mended_texts;
         });
     }
 }

@@ -3,7 +3,7 @@
 use crate::error::MirrorError;
 use crate::format::catalog::{Catalog, CopierMark};
 use crate::format::object::MirroredDatafile;
-use crate::format::state::{MirrorState, TextHash};
+use crate::format::state::{MirrorState, TextCopy, TextHash};
 use crate::mirror::Mirror;
 use qsfs_proto::internal::MirrorReport;
 use std::collections::BTreeSet;
@@ -20,7 +20,8 @@ pub(super) struct Holdings {
     pub(super) rotten: BTreeSet<MirroredDatafile>,
     /// Whether the missing spares were added since the objects were listed.
     pub(super) has_spares: bool,
-    pub(super) lists: BTreeSet<TextHash>,
+    /// The files of the lists.
+    pub(super) lists: BTreeSet<(TextHash, TextCopy)>,
     /// The contents of the newest state, unless it is damaged.
     pub(super) newest: Option<MirrorState>,
     /// The sweeps whose copiers were found to have ended before the objects were listed.
@@ -71,6 +72,18 @@ impl Holdings {
     /// Whether the whole datafile has arrived since this part of it was saved.
     pub(super) fn is_superseded(&self, object: MirroredDatafile) -> bool {
         object.is_partial() && self.has(&object.original())
+    }
+
+    /// Whether the original of a list exists. Copiers and readers that know no spares of lists need that file.
+    pub(super) fn has_list(&self, hash: TextHash) -> bool {
+        self.lists.contains(&(hash, TextCopy::Original))
+    }
+
+    /// Whether both files of a list exist.
+    pub(super) fn has_list_twice(&self, hash: TextHash) -> bool {
+        TextCopy::BOTH
+            .iter()
+            .all(|copy| self.lists.contains(&(hash, *copy)))
     }
 
     pub(super) fn has_file(&self, object: &MirroredDatafile) -> bool {

@@ -48,6 +48,10 @@ pub(super) struct VolumeInventory {
     pub(super) unrecorded: u64,
     /// A journal or checkpoint of the present that does not decrypt.
     pub(super) undecryptable_journal: Option<DatafileId>,
+    /// Whether the writer says that most of the datafiles' bytes are unused. `None` if the cluster does not know.
+    pub(super) is_mostly_dead: Option<bool>,
+    /// Whether the volume has the finding `TAIL_ABSENT`.
+    pub(super) is_tail_absent: bool,
     position: Option<WatchPosition>,
     head_since: Instant,
 }
@@ -74,6 +78,8 @@ impl VolumeInventory {
             is_exact: false,
             unrecorded: 0,
             undecryptable_journal: None,
+            is_mostly_dead: None,
+            is_tail_absent: false,
             position: None,
             head_since: Instant::now(),
         }
@@ -100,6 +106,11 @@ impl VolumeInventory {
         let mut volumes = metad.status().await?.volumes.into_iter();
         if let Some(status) = volumes.find(|status| status.name == name.as_str()) {
             self.unrecorded = status.unrecorded;
+            self.is_tail_absent = status.tail_absent;
+            // The writer may have released those bytes after its last report.
+            self.is_mostly_dead = status
+                .excess_dead_bytes
+                .map(|dead| (1..=status.bytes).contains(&dead));
             self.undecryptable_journal = None;
             if status.undecryptable > 0 {
                 self.add_undecryptable(metad).await?;

@@ -7,14 +7,15 @@
 use super::publish::PlacedMark;
 use super::{CheckDepth, Copier};
 use crate::error::MirrorError;
-use crate::format::catalog::{CopierMark, ExpiredStates};
+use crate::format::catalog::{Catalog, CopierMark, ExpiredStates};
 use crate::format::object::MirroredDatafile;
-use crate::format::state::{StateCopy, StateFile};
+use crate::format::state::{StateFile, TextCopy, TextHash};
 use futures::future::FutureExt;
 use futures::stream::{self, StreamExt};
 use qsfs_proto::clock::millis;
 use qsfs_zstor::random::os_random;
 use std::cmp::Reverse;
+use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -44,7 +45,7 @@ impl Copier {
         let long_keep = self.options.keep.filter(|keep| *keep > KEEP_DEFAULT);
         let long_keep = long_keep.map(|keep| CopierMark::Keep(keep.as_secs()));
         let accepts =
-            self.options.accept_shrink && catalog.states.keys().any(|state| catalog.is_held(state));
+            self.options.accept_shrink && self.with_holds(ExpiredStates::default()).held > 0;
         let former: Vec<_> = catalog
             .noted_keeps()
             .map(CopierMark::Keep)
@@ -92,12 +93,34 @@ impl Copier {
     }
 
     pub(super) fn expired_after(&self, keep: Duration) -> ExpiredStates {
-        let Some(time) = self.source.metad.clock().heard_witnessed() else {
-            return ExpiredStates::default();
+        let time = self.source.metad.clock().heard_witnessed();
+        let catalog = &self.holdings.catalog;
+        let expired =
+            time.map(|time| catalog.expired(&time, millis(keep), self.mirror.target.clock()));
+        self.with_holds(expired.unwrap_or_default())
+    }
+
+    /// Counts the held states. While most of the volume is dead data, the sizes of the states do not show what was
+    /// deleted, so all of them are held.
+    fn with_holds(&self, mut expired: ExpiredStates) -> ExpiredStates {
+        let catalog = &self.holdings.catalog;
+        let count = |is_held: fn(&Catalog, &StateFile) -> bool| {
+            catalog
+                .states
+                .keys()
+                .filter(|state| is_held(catalog, state))
+                .count() as u64
         };
-        self.holdings
-            .catalog
-            .expired(&time, millis(keep), self.mirror.target.clock())
+        expired.held = count(Catalog::is_held);
+        // Without word from a writer, the states that were held for this reason stay held.
+        let was_mostly_dead = self.reporter.current().held_states > expired.held;
+        if self.inventory.is_mostly_dead.unwrap_or(was_mostly_dead) {
+            expired
+                .deletable
+                .retain(|state| !catalog.may_be_held(state));
+            expired.held = count(Catalog::may_be_held);
+        }
+        expired
     }
 
     /// Whether a state has been expired for `slack`, and the last pruning is as long ago. If the target allows no
@@ -121,13 +144,20 @@ impl Copier {
         self.before_gaps = self.states_before_gaps(&expired.deletable).await?;
         self.summary.states_before_gaps = self.before_gaps.len() as u64;
         let pruned = async {
-            for state in expired.deletable {
-                if !self.before_gaps.contains(&state) {
-                    self.delete_state(state).await?;
-                    self.summary.expired_states += 1;
-                }
+            let mut doomed = expired.deletable;
+            doomed.retain(|state| !self.before_gaps.contains(state));
+            // A full target takes the marks only afterwards. Until then, the lower count of the report covers for them.
+            let is_noted = doomed.is_empty() || self.note_gone(&doomed).await?;
+            for state in doomed {
+                self.delete_state(state).await?;
+                self.summary.expired_states += 1;
+                self.reporter
+                    .change(|report| report.states = report.states.saturating_sub(1));
             }
             while self.sweep().await? {}
+            if !is_noted {
+                self.note_gone(&[]).await?;
+            }
             Ok::<_, MirrorError>(())
         }
         .await;
@@ -149,7 +179,7 @@ impl Copier {
 
     /// The spare goes first, so that an interruption does not look like the loss of the original.
     pub(super) async fn delete_state(&mut self, state: StateFile) -> Result<(), MirrorError> {
-        for copy in [StateCopy::Spare, StateCopy::Original] {
+        for copy in [TextCopy::Spare, TextCopy::Original] {
             self.mirror.target.delete(&copy.path(state)).await?;
             self.holdings.catalog.copies.remove(&(state, copy));
         }
@@ -172,9 +202,9 @@ impl Copier {
             .zip(&survey.is_needed)
             .filter(|(object, is_needed)| !**is_needed && !self.is_in_inventory(**object));
         let objects = objects.map(|(object, _)| (object.path(), object.bytes()));
-        let lists = self
-            .holdings
-            .lists
+        // The path of a list stands for its spare too, because an older copier takes an unknown path for any file.
+        let stored: BTreeSet<_> = self.holdings.lists.iter().map(|(hash, _)| *hash).collect();
+        let lists = stored
             .difference(&survey.lists)
             .map(|hash| (hash.list_path(), 0));
         Ok(lists.chain(objects).take(SWEEP_FILES_MAX).collect())
@@ -294,10 +324,15 @@ impl Copier {
     ) -> Result<u64, MirrorError> {
         let delete = |(path, bytes): (String, u64)| {
             async move {
-                match placed.time_left().is_zero() {
-                    true => Ok(0),
-                    false => self.mirror.target.delete(&path).await.map(|()| bytes),
+                let list = TextHash::parse_list_path(&path);
+                let spare = list.map(|(hash, _)| TextCopy::Spare.list_path(hash));
+                for path in spare.into_iter().chain([path]) {
+                    if placed.time_left().is_zero() {
+                        return Ok(0);
+                    }
+                    self.mirror.target.delete(&path).await?;
                 }
+                Ok::<_, MirrorError>(bytes)
             }
             .boxed()
         };

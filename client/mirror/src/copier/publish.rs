@@ -8,7 +8,7 @@ use super::Copier;
 use crate::error::MirrorError;
 use crate::format::catalog::{Catalog, CopierMark, MARK_LIFE_MS};
 use crate::format::object::MirroredDatafile;
-use crate::format::state::{DatafileList, MirrorState, StateCopy, StateFile, TextHash, lists_of};
+use crate::format::state::{DatafileList, MirrorState, StateFile, TextCopy, TextHash, lists_of};
 use crate::target::TargetClock;
 use bytes::Bytes;
 use qsfs_proto::clock::{millis, now_ms};
@@ -117,14 +117,13 @@ impl Copier {
         let may_write = self.may_write(&state, &placed).await;
         if matches!(may_write, Ok(true)) {
             let text = Bytes::from(text);
-            for copy in StateCopy::BOTH {
-                let writing = self.mirror.put_state_copy(file, copy, text.clone());
+            for copy in TextCopy::BOTH {
+                let path = copy.path(file);
+                let writing = self.mirror.put_copy(&path, copy, text.clone());
                 tokio::time::timeout(placed.time_left(), writing)
                     .await
                     .map_err(|_| MirrorError::Outrun)??;
-                self.holdings
-                    .catalog
-                    .add(&copy.path(file), placed.target_ms);
+                self.holdings.catalog.add(&path, placed.target_ms);
             }
             self.holdings.newest = Some(state);
             self.summary.is_new = true;
@@ -137,16 +136,21 @@ impl Copier {
         if state
             .lists
             .iter()
-            .all(|list| self.holdings.lists.contains(&list.hash))
+            .all(|list| self.holdings.has_list(list.hash))
         {
             return Ok(());
         }
         let mut lists: Box<dyn Iterator<Item = (DatafileList, String)> + Send> =
             Box::new(lists_of(&self.inventory.datafiles));
         for (list, text) in &mut lists {
-            if !self.holdings.lists.contains(&list.hash) {
-                self.mirror.put_text(&list.hash.list_path(), text).await?;
-                self.holdings.lists.insert(list.hash);
+            if self.holdings.has_list(list.hash) {
+                continue;
+            }
+            let text = Bytes::from(text);
+            for copy in TextCopy::BOTH {
+                let path = copy.list_path(list.hash);
+                self.mirror.put_copy(&path, copy, text.clone()).await?;
+                self.holdings.lists.insert((list.hash, copy));
             }
         }
         Ok(())
@@ -204,7 +208,7 @@ impl Copier {
             TextHash::parse_list_path(path),
         ) {
             (Some(object), _) => self.is_in_inventory(object),
-            (_, Some(hash)) => state.lists.iter().any(|list| list.hash == hash),
+            (_, Some((hash, _))) => state.lists.iter().any(|list| list.hash == hash),
             (None, None) => true,
         }
     }

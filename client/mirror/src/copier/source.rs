@@ -12,7 +12,7 @@ use qsfs_proto::client::MetadClient;
 use qsfs_proto::identity::LiveIdentity;
 use qsfs_shards::{ShardClients, ShardsError};
 use qsfs_zstor::codec::{Layout, ObjectHeader};
-use qsfs_zstor::id::{BackendId, ShardHash, VolumeId};
+use qsfs_zstor::id::{BackendId, ClusterId, ShardHash, VolumeId};
 use qsfs_zstor::record::{EncodingRecord, ShardState};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -243,6 +243,10 @@ impl ClusterSource {
             volume,
             clients: tokio::sync::Mutex::default(),
         }
+    }
+
+    pub(super) fn cluster(&self) -> ClusterId {
+        self.identity.current().cluster()
     }
 
     /// Returns the record of a datafile, and whether the volume has released it. Returns `None` if its shards are gone.

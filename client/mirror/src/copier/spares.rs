@@ -1,11 +1,15 @@
-//! Keeps two copies of every state, journal and checkpoint, and makes either one from the other.
+//! Keeps two copies of every state, list, journal and checkpoint, and makes either one from the other.
 //!
-//! Release 0.9.0 neither writes nor deletes spares. So a missing spare is no damage, and a spare may be left over.
+//! Release 0.9.0 neither writes nor deletes spares, and 0.10.0 knows none of lists. So a missing spare is no damage,
+//! and a spare may be left over.
 
 use super::Copier;
+use super::check::READS_MAX;
 use crate::error::MirrorError;
 use crate::format::object::MirroredDatafile;
-use crate::format::state::{StateCopy, StateFile};
+use crate::format::state::{StateFile, TextCopy, TextHash};
+use futures::future::FutureExt;
+use futures::stream::{self, StreamExt, TryStreamExt};
 use qsfs_zstor::id::Stream;
 
 impl Copier {
@@ -34,7 +38,7 @@ impl Copier {
     pub(super) async fn add_spares(&mut self) -> Result<(), MirrorError> {
         let states = self.lasting_states();
         for &state in &states {
-            if !StateCopy::BOTH
+            if !TextCopy::BOTH
                 .iter()
                 .all(|copy| self.holdings.catalog.has(state, *copy))
             {
@@ -45,7 +49,11 @@ impl Copier {
         let is_single = |object: &MirroredDatafile| {
             object.stream() == Stream::Meta && !holdings.has(&object.twin())
         };
-        if !holdings.has_spares && holdings.objects.iter().any(is_single) {
+        let is_single_list = |hash: &TextHash| !holdings.has_list_twice(*hash);
+        if !holdings.has_spares
+            && (holdings.objects.iter().any(is_single)
+                || holdings.lists.iter().any(|(hash, _)| is_single_list(hash)))
+        {
             let survey = self.survey(states).await?;
             let missing = holdings
                 .objects
@@ -55,6 +63,8 @@ impl Copier {
                 .map(|(object, _)| object.twin())
                 .rev()
                 .collect();
+            let lists = survey.lists.into_iter().filter(is_single_list).collect();
+            self.mend_lists(lists).await?;
             self.copy_available(missing).await?;
         }
         self.holdings.has_spares = true;
@@ -72,28 +82,69 @@ impl Copier {
             .collect()
     }
 
-    /// Reads both files of a state, and replaces a bad one. Returns whether that has repaired any damage.
-    pub(super) async fn mend_state(&mut self, state: StateFile) -> Result<bool, MirrorError> {
-        // A pruning deletes the spare first. In this order, a state that is being deleted never loses only its
+    /// Reads both files of a state or of a list, and replaces a bad one. Returns the copy that it has written, and
+    /// whether that has repaired any damage.
+    async fn mend(
+        &self,
+        [original_path, spare_path]: [String; 2],
+        hash: TextHash,
+    ) -> Result<Option<(TextCopy, bool)>, MirrorError> {
+        // A pruning deletes the spare first. In this order, a text that is being deleted never loses only its
         // original between the two reads.
-        let original = self
-            .mirror
-            .read_state_copy(state, StateCopy::Original)
+        let mirror = &self.mirror;
+        let original = mirror
+            .read_copy(original_path.clone(), hash, TextCopy::Original)
             .await;
-        let spare = self.mirror.read_state_copy(state, StateCopy::Spare).await;
-        let (text, bad, is_damage) = match (original, spare) {
+        let spare = mirror
+            .read_copy(spare_path.clone(), hash, TextCopy::Spare)
+            .await;
+        let (text, path, bad, is_damage) = match (original, spare) {
             (Ok(text), Err(error)) => (
                 text,
-                StateCopy::Spare,
+                spare_path,
+                TextCopy::Spare,
                 !matches!(error, MirrorError::Missing(_)),
             ),
-            (Err(_), Ok(text)) => (text, StateCopy::Original, true),
+            (Err(_), Ok(text)) => (text, original_path, TextCopy::Original, true),
             (Err(error), _) | (_, Err(error)) if !error.is_loss() => return Err(error),
-            _ => return Ok(false),
+            _ => return Ok(None),
         };
-        self.mirror.put_state_copy(state, bad, text).await?;
-        self.holdings.catalog.copies.insert((state, bad));
+        mirror.put_copy(&path, bad, text).await?;
+        Ok(Some((bad, is_damage)))
+    }
+
+    /// Mends a state. Returns whether that has repaired any damage.
+    pub(super) async fn mend_state(&mut self, state: StateFile) -> Result<bool, MirrorError> {
+        let paths = TextCopy::BOTH.map(|copy| copy.path(state));
+        let Some((copy, is_damage)) = self.mend(paths, state.hash).await? else {
+            return Ok(false);
+        };
+        self.holdings.catalog.copies.insert((state, copy));
         Ok(is_damage)
+    }
+
+    /// Mends lists. Returns the number of those that were damaged.
+    pub(super) async fn mend_lists(&mut self, lists: Vec<TextHash>) -> Result<u64, MirrorError> {
+        let copier = &*self;
+        let mend = |hash: TextHash| {
+            async move {
+                let paths = TextCopy::BOTH.map(|copy| copy.list_path(hash));
+                let mended = copier.mend(paths, hash).await?;
+                Ok::<_, MirrorError>(mended.map(|(copy, is_damage)| (hash, copy, is_damage)))
+            }
+            .boxed()
+        };
+        let mending = stream::iter(lists)
+            .map(mend)
+            .buffer_unordered(READS_MAX)
+            .boxed();
+        let mended: Vec<_> = mending.try_collect().await?;
+        let mut damaged = 0;
+        for (hash, copy, is_damage) in mended.into_iter().flatten() {
+            self.holdings.lists.insert((hash, copy));
+            damaged += u64::from(is_damage);
+        }
+        Ok(damaged)
     }
 
     /// Deletes the spares of states that were pruned with their objects, so that they do not count as damaged states.
@@ -107,7 +158,7 @@ impl Copier {
             let is_whole = state
                 .lists
                 .iter()
-                .all(|list| self.holdings.lists.contains(&list.hash))
+                .all(|list| self.holdings.has_list(list.hash))
                 && state
                     .journals
                     .iter()

@@ -10,8 +10,10 @@ use futures::future::FutureExt;
 use futures::stream::{self, StreamExt};
 use qsfs_proto::clock::millis;
 use qsfs_zstor::id::Stream;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 use tokio::sync::Semaphore;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 /// The number of small datafiles that are copied at the same time.
 const TRANSFERS_MAX: usize = 8;
@@ -24,6 +26,8 @@ const UNREADABLE_IN_A_ROW_MAX: u64 = 64;
 
 /// How often a datafile is uploaded if it keeps changing in memory.
 const ATTEMPTS_MAX: usize = 4;
+/// How often the progress is noted while no datafile ends.
+const PROGRESS_EVERY: Duration = Duration::from_millis(500);
 
 /// What has become of the datafiles of one pass.
 #[derive(Debug, Default)]
@@ -108,10 +112,12 @@ impl Copier {
             true => MEMORY_KIB / 2,
             false => MEMORY_KIB,
         });
+        let begun_bytes = &AtomicU64::new(0);
         let copy = |datafile: MirroredDatafile| {
             async move {
                 let kib = u32::try_from(datafile.bytes().min(PART_BYTES) >> 10).unwrap_or(u32::MAX);
                 let _reserved = memory.acquire_many(kib).await;
+                begun_bytes.fetch_add(datafile.bytes(), Ordering::Relaxed);
                 (datafile, self.copy(datafile).await)
             }
             .boxed()
@@ -121,9 +127,32 @@ impl Copier {
             .buffer_unordered(TRANSFERS_MAX)
             .boxed();
         let began = Instant::now();
+        let left_before = self.reporter.current().left_bytes;
+        let sent_before = self.mirror.uplink.sent_bytes();
         let mut copied_bytes = 0;
+        // The bytes of the datafiles whose transfers have ended, and of those among them that need no further attempt.
+        let mut ended_bytes = 0;
+        let mut done_bytes = 0;
         let mut unreadable_in_a_row = 0;
-        while let Some((datafile, copied)) = transfers.next().await {
+        loop {
+            // Repeated requests count as sent too, so the open transfers get no more than nearly all of their size.
+            let open_bytes = begun_bytes.load(Ordering::Relaxed) - ended_bytes;
+            let sent_bytes = self.mirror.uplink.sent_bytes() - sent_before;
+            let partial_bytes = sent_bytes
+                .saturating_sub(copied_bytes)
+                .min(open_bytes.saturating_sub(1));
+            self.reporter.change(|report| {
+                report.left_bytes = left_before.saturating_sub(done_bytes + partial_bytes);
+                report.bytes_per_s = (copied_bytes + partial_bytes).saturating_mul(1_000)
+                    / millis(began.elapsed()).max(1);
+            });
+            let Ok(next) = timeout(PROGRESS_EVERY, transfers.next()).await else {
+                continue;
+            };
+            let Some((datafile, copied)) = next else {
+                break;
+            };
+            ended_bytes += datafile.bytes();
             let mut stored_bytes = 0;
             match copied {
                 Ok(true) => {
@@ -147,11 +176,9 @@ impl Copier {
                 Err(error) => return Err(error),
             }
             copied_bytes += stored_bytes;
+            done_bytes += datafile.bytes();
             self.reporter.change(|report| {
-                report.left_bytes = report.left_bytes.saturating_sub(datafile.bytes());
                 report.stored_bytes += stored_bytes;
-                report.bytes_per_s =
-                    copied_bytes.saturating_mul(1_000) / millis(began.elapsed()).max(1);
                 if self.left_out.is_empty() {
                     report.problem.clear();
                 }

@@ -2,7 +2,7 @@
 
 use super::STATES_DIR;
 use super::object::MirroredDatafile;
-use super::state::{StateCopy, StateFile};
+use super::state::{StateFile, TextCopy};
 use crate::target::TargetClock;
 use qsfs_proto::internal::WitnessedTime;
 use std::collections::{BTreeMap, BTreeSet};
@@ -27,6 +27,9 @@ pub(crate) enum CopierMark {
     Keep(u64),
     /// The owner has accepted that the state with this number is much smaller than the earlier ones.
     Shrunk(u64),
+    /// The states from the first to the second number are gone, and that is no news: they have expired, or their loss
+    /// was reported.
+    Gone(u64, u64),
 }
 
 impl CopierMark {
@@ -38,6 +41,7 @@ impl CopierMark {
             Self::Damaged(datafile) => format!("{STATES_DIR}/damaged-{datafile}"),
             Self::Keep(seconds) => format!("{STATES_DIR}/keep-{seconds}"),
             Self::Shrunk(number) => format!("{STATES_DIR}/shrunk-{number}"),
+            Self::Gone(first, last) => format!("{STATES_DIR}/gone-{first}-{last}"),
         }
     }
 
@@ -49,6 +53,10 @@ impl CopierMark {
             ("damaged", name) => MirroredDatafile::parse(name).map(Self::Damaged),
             ("keep", seconds) => seconds.parse().ok().map(Self::Keep),
             ("shrunk", number) => number.parse().ok().map(Self::Shrunk),
+            ("gone", numbers) => {
+                let (first, last) = numbers.split_once('-')?;
+                Some(Self::Gone(first.parse().ok()?, last.parse().ok()?))
+            }
             _ => None,
         }
     }
@@ -59,7 +67,7 @@ impl CopierMark {
 pub(crate) struct Catalog {
     /// The states of which at least one file exists.
     pub(crate) states: BTreeMap<StateFile, u64>,
-    pub(crate) copies: BTreeSet<(StateFile, StateCopy)>,
+    pub(crate) copies: BTreeSet<(StateFile, TextCopy)>,
     pub(crate) marks: BTreeMap<CopierMark, u64>,
 }
 
@@ -78,10 +86,10 @@ impl Catalog {
             .strip_prefix(STATES_DIR)
             .and_then(|rest| rest.strip_prefix('/'));
         let name = name.unwrap_or_default();
-        if let Some((state, copy)) = StateCopy::parse(name) {
+        if let Some((state, copy)) = TextCopy::parse(name) {
             self.copies.insert((state, copy));
             // A spare may have been added much later.
-            if copy == StateCopy::Original || !self.states.contains_key(&state) {
+            if copy == TextCopy::Original || !self.states.contains_key(&state) {
                 self.states.insert(state, stored_ms);
             }
         } else if let Some(mark) = CopierMark::parse(name).filter(|mark| mark.path() == path) {
@@ -89,14 +97,14 @@ impl Catalog {
         }
     }
 
-    pub(crate) fn has(&self, state: StateFile, copy: StateCopy) -> bool {
+    pub(crate) fn has(&self, state: StateFile, copy: TextCopy) -> bool {
         self.copies.contains(&(state, copy))
     }
 
     /// Returns the states that look as if a copier that knows no spares has pruned them: the originals are gone from
     /// the oldest state on, a later state has its original, and there was a sweep.
     pub(crate) fn maybe_pruned(&self) -> Vec<StateFile> {
-        let is_whole = |state: &StateFile| self.has(*state, StateCopy::Original);
+        let is_whole = |state: &StateFile| self.has(*state, TextCopy::Original);
         let was_swept = self
             .marks
             .keys()
@@ -137,7 +145,7 @@ impl Catalog {
             CopierMark::Begun(state) => is_young && !self.states.contains_key(&state),
             CopierMark::Sweep(_) => is_young,
             CopierMark::Swept(_) | CopierMark::Damaged(_) => false,
-            CopierMark::Keep(_) => true,
+            CopierMark::Keep(_) | CopierMark::Gone(..) => true,
             CopierMark::Shrunk(number) => self.states.keys().any(|state| state.number < number),
         }
     }
@@ -152,24 +160,67 @@ impl Catalog {
 
     /// Whether a state must stay, because the newest one has less than half of its size and nobody has accepted that.
     pub(crate) fn is_held(&self, state: &StateFile) -> bool {
+        self.newest()
+            .is_some_and(|newest| newest.bytes < state.bytes / 2)
+            && self.may_be_held(state)
+    }
+
+    /// Whether a state would stay if the volume had shrunk since.
+    pub(crate) fn may_be_held(&self, state: &StateFile) -> bool {
         let accepts = |mark: &CopierMark| matches!(mark, CopierMark::Shrunk(number) if state.number < *number);
         state.bytes >= HELD_BYTES_MIN
-            && self
-                .newest()
-                .is_some_and(|newest| newest.bytes < state.bytes / 2)
+            && self.newest() != Some(*state)
             && !self.marks.keys().any(accepts)
     }
 
-    /// Returns the states that a later state has replaced for more than `keep_ms`. The newest state never expires.
+    /// Returns the runs of numbers below the newest state that no state has, once those in `deleted` are gone. Each run
+    /// is its first and its last number. `deleted` is sorted.
+    pub(crate) fn missing_numbers(&self, deleted: &[StateFile]) -> Vec<(u64, u64)> {
+        let mut runs = Vec::new();
+        let mut next = 1;
+        for state in self.states.keys() {
+            if deleted.binary_search(state).is_err() {
+                if state.number > next {
+                    runs.push((next, state.number - 1));
+                }
+                next = state.number.saturating_add(1);
+            }
+        }
+        runs
+    }
+
+    /// Returns the highest number that is missing, although no mark says that a copier knows of that.
+    pub(crate) fn last_unexplained_number(&self) -> Option<u64> {
+        let unexplained = |(first, last): (u64, u64)| {
+            let mut number = last;
+            while number >= first {
+                let explaining = self.marks.keys().find_map(|mark| match *mark {
+                    CopierMark::Gone(from, to) if (from..=to).contains(&number) => Some(from),
+                    _ => None,
+                });
+                match explaining {
+                    Some(from) => number = from.saturating_sub(1),
+                    None => return Some(number),
+                }
+            }
+            None
+        };
+        self.missing_numbers(&[])
+            .into_iter()
+            .rev()
+            .find_map(unexplained)
+    }
+
+    /// Returns the last state that is older than `keep_ms`. The time of all states before it is over.
     ///
     /// A state counts from the later of two times, the cluster's and the target's. So a wrong clock on one side only
     /// delays the expiry. Its age needs a witness: that of the cluster, or the dates of an independent target.
-    pub(crate) fn expired(
+    pub(crate) fn first_unexpired(
         &self,
         time: &WitnessedTime,
         keep_ms: u64,
         clock: TargetClock,
-    ) -> ExpiredStates {
+    ) -> Option<StateFile> {
         let target_ms = match (clock, self.states.values().next_back()) {
             (TargetClock::Independent, Some(newest_ms)) => time.now_ms.min(*newest_ms),
             _ => 0,
@@ -180,10 +231,20 @@ impl Catalog {
                 .max(target_ms.saturating_sub(since_ms))
                 > keep_ms
         };
-        let replacing = self.states.iter().rfind(is_old);
-        let replaced = replacing
+        self.states.iter().rfind(is_old).map(|(state, _)| *state)
+    }
+
+    /// Returns the states that a later state has replaced for more than `keep_ms`. The newest state never expires.
+    pub(crate) fn expired(
+        &self,
+        time: &WitnessedTime,
+        keep_ms: u64,
+        clock: TargetClock,
+    ) -> ExpiredStates {
+        let replaced = self
+            .first_unexpired(time, keep_ms, clock)
             .into_iter()
-            .flat_map(|(replacing, _)| self.states.range(..*replacing));
+            .flat_map(|replacing| self.states.range(..replacing));
         ExpiredStates {
             deletable: replaced
                 .map(|(state, _)| *state)

@@ -39,8 +39,10 @@ impl TextHash {
         format!("{LISTS_DIR}/{self}")
     }
 
-    pub(crate) fn parse_list_path(path: &str) -> Option<Self> {
-        Self::parse(path.strip_prefix(LISTS_DIR)?.strip_prefix('/')?)
+    /// Returns the list of which this path is a copy.
+    pub(crate) fn parse_list_path(path: &str) -> Option<(Self, TextCopy)> {
+        let (name, copy) = TextCopy::of_name(path.strip_prefix(LISTS_DIR)?.strip_prefix('/')?);
+        Some((Self::parse(name)?, copy))
     }
 }
 
@@ -81,14 +83,14 @@ impl StateFile {
     }
 }
 
-/// One of the two files of a state.
+/// One of the two files of a state or of a list.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum StateCopy {
+pub(crate) enum TextCopy {
     Original,
     Spare,
 }
 
-impl StateCopy {
+impl TextCopy {
     pub(crate) const BOTH: [Self; 2] = [Self::Original, Self::Spare];
 
     pub(crate) fn path(self, state: StateFile) -> String {
@@ -98,14 +100,25 @@ impl StateCopy {
         }
     }
 
-    pub(crate) fn parse(name: &str) -> Option<(StateFile, Self)> {
-        Some(match name.strip_prefix(SPARE_PREFIX) {
-            Some(rest) => (StateFile::parse(rest)?, Self::Spare),
-            None => (StateFile::parse(name)?, Self::Original),
-        })
+    pub(crate) fn list_path(self, hash: TextHash) -> String {
+        match self {
+            Self::Original => hash.list_path(),
+            Self::Spare => format!("{LISTS_DIR}/{SPARE_PREFIX}{hash}"),
+        }
     }
 
-    /// Turns the text of a state into the bytes of this file, or back.
+    /// Returns the name of the original, and which copy has this name.
+    fn of_name(name: &str) -> (&str, Self) {
+        let rest = name.strip_prefix(SPARE_PREFIX);
+        rest.map_or((name, Self::Original), |rest| (rest, Self::Spare))
+    }
+
+    pub(crate) fn parse(name: &str) -> Option<(StateFile, Self)> {
+        let (name, copy) = Self::of_name(name);
+        Some((StateFile::parse(name)?, copy))
+    }
+
+    /// Turns a text into the bytes of this file, or back.
     pub(crate) fn convert(self, bytes: Bytes) -> Bytes {
         match self {
             Self::Original => bytes,

@@ -4,7 +4,7 @@
 
 use super::catalog::{Catalog, CopierMark, ExpiredStates, MARK_LIFE_MS};
 use super::object::MirroredDatafile;
-use super::state::{MirrorState, StateCopy, StateFile, TextHash, lists_of, parse_list};
+use super::state::{MirrorState, StateFile, TextCopy, TextHash, lists_of, parse_list};
 use crate::target::TargetClock::{Independent, MayBeShared};
 use proptest::prelude::{ProptestConfig, any, proptest};
 use proptest::test_runner::RngSeed;
@@ -74,7 +74,7 @@ fn a_late_spare_delays_no_expiry_and_only_the_oldest_spares_can_be_left_over() {
     let states = [1, 2, 3, 4].map(|number| state(number, number, 9));
     let mut catalog = catalog_of(&states[1..2]);
     for state in states {
-        catalog.add(&StateCopy::Spare.path(state), START_MS + 39 * DAY_MS);
+        catalog.add(&TextCopy::Spare.path(state), START_MS + 39 * DAY_MS);
     }
     assert_eq!(catalog.newest(), Some(states[3]));
     assert_eq!(deletable(&catalog, 40), [1]);
@@ -185,6 +185,23 @@ fn the_states_of_an_emptied_volume_stay_until_the_owner_accepts_it() {
         catalog.add(&later.path(), later.time_ms);
     }
     assert_eq!(expired(&catalog).held, 1);
+}
+
+#[test]
+fn a_missing_number_is_a_loss_unless_a_mark_has_it() {
+    let states = [3, 4, 4, 8, 9].map(|number| state(number, number, 9));
+    let mut catalog = catalog_of(&states);
+    assert_eq!(catalog.missing_numbers(&[]), [(1, 2), (5, 7)]);
+    assert_eq!(catalog.missing_numbers(&states[1..4]), [(1, 2), (4, 8)]);
+    for (mark, unexplained) in [
+        ("keep-1", Some(7)),
+        ("gone-6-8", Some(5)),
+        ("gone-5-5", Some(2)),
+        ("gone-0-2", None),
+    ] {
+        catalog.add(&format!("states/{mark}"), START_MS);
+        assert_eq!(catalog.last_unexplained_number(), unexplained, "{mark}");
+    }
 }
 
 #[test]

@@ -4,26 +4,30 @@
 use super::credentials::BucketAccess;
 use super::fault::{BucketFault, FaultCause};
 use super::http::PacedHttp;
-use super::{Contents, Creation, ListedFile, PART_BYTES, Target, TargetClock};
+use super::{Contents, Creation, ListedFile, PART_BYTES, Target, TargetClock, Uplink};
 use crate::error::MirrorError;
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt};
 use object_store::aws::{AmazonS3, AmazonS3Builder};
+use object_store::list::{PaginatedListOptions, PaginatedListStore};
 use object_store::multipart::MultipartStore;
 use object_store::path::Path;
-use object_store::{MultipartId, ObjectStore, ObjectStoreExt, PutPayload, RetryConfig};
-use qsfs_link::Throttle;
+use object_store::{ListResult, MultipartId, ObjectStore, ObjectStoreExt, PutPayload, RetryConfig};
 use qsfs_proto::internal::ServerTrust;
+use qsfs_zstor::id::{ClusterId, VolumeId};
 use std::error::Error;
 use std::ops::Range;
 use std::sync::Arc;
 
 /// Uploads of this size are sent one after the other. While one is sent, the next is read from the cluster.
 const LARGE_BYTES: usize = 8 << 20;
+/// The number of prefixes in which a mirror is looked for. Each takes one request.
+const SEARCHED_PREFIXES_MAX: usize = 100;
 
 pub(super) struct BucketTarget {
     store: AmazonS3,
+    http: PacedHttp,
     bucket: String,
     /// The prefix of the volume, without slashes at its ends.
     root: String,
@@ -63,9 +67,12 @@ impl BucketTarget {
         root: String,
         access: BucketAccess,
         tls: Option<ServerTrust>,
-        throttle: Arc<Throttle>,
+        uplink: Arc<Uplink>,
     ) -> Result<Self, MirrorError> {
         let clock = access.clock();
+        let url = access.url_of(bucket)?;
+        let region = access.region.clone();
+        let http = PacedHttp::new(access, tls, uplink);
         // `PacedHttp` signs and repeats the requests. Without a key of its own, the library would ask the metadata
         // service of a cloud for one.
         let store = AmazonS3Builder::new()
@@ -77,15 +84,16 @@ impl BucketTarget {
                 ..RetryConfig::default()
             })
             .with_bucket_name(bucket)
-            .with_region(&access.region)
+            .with_region(region)
             // This makes the library take the URL as it is.
             .with_virtual_hosted_style_request(true)
-            .with_endpoint(access.url_of(bucket)?)
+            .with_endpoint(url)
             .with_disable_bulk_delete(true)
-            .with_http_connector(PacedHttp::new(access, tls, throttle))
+            .with_http_connector(http.clone())
             .build();
         Ok(Self {
             store: store.map_err(|error| MirrorError::Usage(error.to_string()))?,
+            http,
             bucket: bucket.to_owned(),
             root,
             clock,
@@ -110,6 +118,49 @@ impl BucketTarget {
             url: format!("s3://{}/{}/{path}", self.bucket, self.root),
             source: fault.unwrap_or_else(|| BucketFault::Unexpected(error.to_string())),
         }
+    }
+
+    /// Returns the first page of what lies directly below a prefix. A bucket may have millions of other objects.
+    async fn first_page(&self, prefix: &str) -> Result<ListResult, MirrorError> {
+        let options = PaginatedListOptions {
+            delimiter: Some("/".into()),
+            ..PaginatedListOptions::default()
+        };
+        let prefix = Some(prefix.trim_matches('/')).filter(|prefix| !prefix.is_empty());
+        let prefix = prefix.map(|prefix| format!("{prefix}/"));
+        let page = self.store.list_paginated(prefix.as_deref(), options).await;
+        Ok(page
+            .map_err(|error| self.failed("list", "", &error))?
+            .result)
+    }
+
+    /// Returns the prefixes with the directory `name` on the first level below the root that has any. The list is empty
+    /// if the root has that directory itself.
+    pub(super) async fn prefixes_with(&self, name: &str) -> Result<Vec<String>, MirrorError> {
+        let own = self.first_page(&format!("{}/{name}", self.root)).await?;
+        let mut found = Vec::new();
+        if !own.common_prefixes.is_empty() {
+            return Ok(found);
+        }
+        let is_mirror = |dir: &str| {
+            let id = dir.strip_prefix("qsfs-");
+            id.is_some_and(|id| id.parse::<VolumeId>().is_ok())
+        };
+        let mut level = vec![self.root.clone()];
+        let mut requests_left = SEARCHED_PREFIXES_MAX;
+        while found.is_empty() && !level.is_empty() {
+            for prefix in std::mem::take(&mut level).into_iter().take(requests_left) {
+                requests_left -= 1;
+                for below in self.first_page(&prefix).await?.common_prefixes {
+                    match below.filename().unwrap_or_default() {
+                        dir if dir == name => found.push(prefix.clone()),
+                        dir if is_mirror(dir) => {}
+                        _ => level.push(below.to_string()),
+                    }
+                }
+            }
+        }
+        Ok(found)
     }
 
     /// Whether the file at this path begins with these bytes. Its name fixes its size.
@@ -172,6 +223,10 @@ impl BucketTarget {
 impl Target for BucketTarget {
     fn clock(&self) -> TargetClock {
         self.clock
+    }
+
+    fn cluster(&self) -> Option<ClusterId> {
+        self.http.cluster()
     }
 
     async fn is_plugged_in(&self) -> Option<bool> {

@@ -3,14 +3,13 @@
 //! Only [`Target::prepare`] creates the directory of the volume, and all other steps fail without it. So nothing is
 //! written to the disk below a mount point. No descriptor stays open, so the disk can be unmounted.
 
-use super::{Contents, Creation, ListedFile, READ_BYTES_MAX, Target};
+use super::{Contents, Creation, ListedFile, READ_BYTES_MAX, Target, Uplink};
 use crate::error::MirrorError;
 use crate::format::{LISTS_DIR, OBJECTS_DIR, STATES_DIR};
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures::TryStreamExt;
 use qsfs_disk::internal::share_space;
-use qsfs_link::{Class, Throttle};
 use qsfs_proto::clock::millis;
 use qsfs_zstor::random::os_random;
 use rustix::io::Errno;
@@ -38,7 +37,7 @@ const DAMAGE: [Errno; 3] = [Errno::IO, Errno::UCLEAN, Errno::BADMSG];
 pub(super) struct DirectoryTarget {
     target: PathBuf,
     root: PathBuf,
-    throttle: Arc<Throttle>,
+    uplink: Arc<Uplink>,
 }
 
 /// Runs a step that may block on another thread.
@@ -194,11 +193,11 @@ impl Drop for IncomingFile {
 }
 
 impl DirectoryTarget {
-    pub(super) fn new(target: PathBuf, name: &str, throttle: Arc<Throttle>) -> Self {
+    pub(super) fn new(target: PathBuf, name: &str, uplink: Arc<Uplink>) -> Self {
         Self {
             root: target.join(name),
             target,
-            throttle,
+            uplink,
         }
     }
 
@@ -212,7 +211,7 @@ impl DirectoryTarget {
         let _ = file.try_lock();
         let file = Arc::new(file);
         while let Some(part) = contents.try_next().await? {
-            self.throttle.admit(Class::Push, part.len() as u64).await;
+            self.uplink.admit(part.len() as u64).await;
             let file = Arc::clone(&file);
             on_disk("write", &incoming.0, move |_| (&*file).write_all(&part)).await?;
         }

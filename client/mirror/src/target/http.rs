@@ -3,9 +3,9 @@
 //! Every attempt is signed anew, because a signature is valid for 15 minutes and an upload may take longer. Deadlines
 //! are on silence. Redirections are not followed, so no request goes to a server that the user has not named.
 
-use super::READ_BYTES_MAX;
 use super::credentials::BucketAccess;
 use super::fault::{BucketFault, FaultCause};
+use super::{READ_BYTES_MAX, Uplink};
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures::stream::{self, BoxStream, StreamExt};
@@ -20,9 +20,10 @@ use object_store::client::{
     HttpResponse, HttpService,
 };
 use parking_lot::Mutex;
-use qsfs_link::{Class, Throttle};
+use qsfs_link::Class;
 use qsfs_proto::backoff::Backoff;
-use qsfs_proto::internal::{HttpConnection, HttpServer, ServerTrust};
+use qsfs_proto::internal::{GATEWAY_CLUSTER_HEADER, HttpConnection, HttpServer, ServerTrust};
+use qsfs_zstor::id::ClusterId;
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -61,10 +62,12 @@ struct PreparedRequest {
 struct SharedHttp {
     access: BucketAccess,
     tls: Option<ServerTrust>,
-    throttle: Arc<Throttle>,
+    uplink: Arc<Uplink>,
     /// The unused connections, each with the time of its last use. All requests go to one host.
     idle: Mutex<Vec<(Instant, BucketConnection)>>,
     has_answered: AtomicBool,
+    /// The cluster that the last successful answer has named.
+    cluster: Mutex<Option<ClusterId>>,
 }
 
 /// The HTTP client for one bucket.
@@ -78,18 +81,20 @@ impl std::fmt::Debug for PacedHttp {
 }
 
 impl PacedHttp {
-    pub(super) fn new(
-        access: BucketAccess,
-        tls: Option<ServerTrust>,
-        throttle: Arc<Throttle>,
-    ) -> Self {
+    pub(super) fn new(access: BucketAccess, tls: Option<ServerTrust>, uplink: Arc<Uplink>) -> Self {
         Self(Arc::new(SharedHttp {
             access,
             tls,
-            throttle,
+            uplink,
             idle: Mutex::default(),
             has_answered: AtomicBool::new(false),
+            cluster: Mutex::default(),
         }))
+    }
+
+    /// Returns the cluster of the server, if it is a gateway of QSFS that has answered.
+    pub(super) fn cluster(&self) -> Option<ClusterId> {
+        *self.0.cluster.lock()
     }
 }
 
@@ -193,7 +198,11 @@ impl SharedHttp {
             self.has_answered
                 .fetch_or(outcome.is_ok(), Ordering::Relaxed);
             let (fault, asked_s) = match outcome {
-                Ok(answer) if is_success(request, &answer) => return Ok(answer),
+                Ok(answer) if is_success(request, &answer) => {
+                    let named = answer.headers().get(GATEWAY_CLUSTER_HEADER);
+                    *self.cluster.lock() = named.and_then(|id| id.to_str().ok()?.parse().ok());
+                    return Ok(answer);
+                }
                 Ok(answer) => {
                     let asked = answer.headers().get(header::RETRY_AFTER);
                     let asked_s =
@@ -292,15 +301,15 @@ impl SharedHttp {
                 .collect()
         };
         let frames: Vec<Bytes> = body.iter().flat_map(frames_of).collect();
-        let throttle = Arc::clone(&self.throttle);
+        let uplink = Arc::clone(&self.uplink);
         let moved = Arc::clone(moved);
         let admit = move |frame: Bytes| {
-            let throttle = Arc::clone(&throttle);
+            let uplink = Arc::clone(&uplink);
             let moved = Arc::clone(&moved);
             async move {
                 // A wait for our own limit is no silence of the server.
                 *moved.lock() = Instant::now() + 10 * SILENCE_MAX;
-                throttle.admit(Class::Push, frame.len() as u64).await;
+                uplink.admit(frame.len() as u64).await;
                 *moved.lock() = Instant::now();
                 Ok(Frame::data(frame))
             }

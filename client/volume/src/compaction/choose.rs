@@ -46,7 +46,7 @@ pub(super) const IGNORED_PART: u64 = 8;
 const LIVE_PERCENT_MAX: u64 = 90;
 /// If at most this percentage of a datafile is live, a rewrite copies less than it frees. Such datafiles do not wait
 /// for [`WHILE_WRITING`].
-const CHEAP_LIVE_PERCENT: u64 = 45;
+pub(super) const CHEAP_LIVE_PERCENT: u64 = 45;
 /// Under retention, a datafile is not rewritten if more than this percentage of it is live, unless space is low. Each
 /// copied byte then frees at least one byte.
 const RETAINED_LIVE_PERCENT: u64 = 50;

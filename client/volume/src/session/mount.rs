@@ -196,6 +196,7 @@ impl Mount {
             disk_full: self.cache.full().unwrap_or_default(),
             snapshot_bytes: self.namespace().snapshot_bytes(),
             snapshots: self.keeper.range(),
+            excess_dead_bytes: self.compaction.excess_dead_bytes(),
             is_nearly_full: self.compaction.is_nearly_full(),
             wanted_bytes: Some(
                 self.compaction

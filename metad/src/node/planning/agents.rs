@@ -327,6 +327,7 @@ pub(crate) fn backend_facts(term: &LeaderTerm, now_ms: u64) -> Vec<BackendFacts>
         path: String::new(),
         model: String::new(),
         serial: String::new(),
+        place: String::new(),
         absent_tails: None,
         disk_condition: None,
         ..facts.clone()

@@ -48,7 +48,7 @@ fn texts(head: u64, report: &MirrorReport, now_ms: u64) -> Vec<(FindingKind, Str
     }
     if report.emptied_ms > 0 {
         let text = format!(
-            "had lost all its states on {}, and was begun anew. Find out what has deleted them; running `qsfs mirror` \
+            "had lost states on {} that no copier has deleted. Find out what has deleted them; running `qsfs mirror` \
              once with --create ends this finding",
             qsfs_proto::clock::format_utc(report.emptied_ms)
         );

@@ -159,6 +159,7 @@ impl Facts {
                 new.path.clone_from(&old.path);
                 new.model.clone_from(&old.model);
                 new.serial.clone_from(&old.serial);
+                new.place.clone_from(&old.place);
             }
             changed |= old.is_none_or(|old| {
                 old.healthy != new.healthy

@@ -159,6 +159,10 @@ pub struct BackendFacts {
     /// The serial number of that disk, in the same way.
     #[serde(default)]
     pub serial: String,
+    /// Names the directory of a healthy hosted backend in a way that holds in all containers of its machine. It is sent
+    /// in the same way.
+    #[serde(default)]
+    pub place: String,
 }
 
 /// What an agent has seen of a disk since it started, in the last 30 days at most.

@@ -4,6 +4,8 @@ use serde::{Deserialize, Serialize};
 
 /// How often a copier lists a mirror and downloads a sample of it.
 pub const MIRROR_CHECK_EVERY_MS: u64 = 7 * 24 * 3_600_000;
+/// The header in which an S3 gateway names its cluster, so that a copier can refuse it as a target.
+pub const GATEWAY_CLUSTER_HEADER: &str = "x-qsfs-cluster";
 
 /// The condition of one mirror of a volume. Times are in ms since the epoch by the cluster's clock, and 0 is never.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -42,6 +44,6 @@ pub struct MirrorReport {
     pub is_unplugged: bool,
     /// Why the last attempt to copy has failed; empty if it has not.
     pub problem: String,
-    /// When the copier has found that all states were gone, and has begun anew.
+    /// When the copier has found that states were gone which no copier had deleted.
     pub emptied_ms: u64,
 }

@@ -125,6 +125,10 @@ pub struct ClientReport {
     /// How far back the snapshots reach. Older writers do not report it. The field is not stored in the Raft log.
     #[serde(skip)]
     pub snapshots: Option<crate::internal::SnapshotRange>,
+    /// The committed bytes that no file or snapshot uses, if they are well over half of all; otherwise 0. Older writers
+    /// do not report it. The field is not stored in the Raft log.
+    #[serde(skip)]
+    pub excess_dead_bytes: Option<u64>,
 }
 
 impl ClientReport {

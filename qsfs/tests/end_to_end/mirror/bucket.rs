@@ -1,4 +1,4 @@
-//! A mirror in a bucket of our own gateway: what it costs, and what it survives.
+//! A mirror in a bucket of the gateway of another cluster: what it costs, and what it survives.
 
 use super::proxy::{FaultyProxy, ProxyMode, ProxyTraffic};
 use super::{Background, KIT, SMALL, assert_extracts, json_of, mirror, state_numbers, wait_report};
@@ -132,7 +132,10 @@ fn a_bucket_costs_what_has_changed_and_survives_a_faulty_network() {
     };
     let run = |line: &str| shell(cluster.base(), line);
     cluster.stop_snapshot_schedule();
-    let (gateway, key) = start_gateway(&cluster);
+    let Some(provider) = patient_cluster(SMALL) else {
+        return;
+    };
+    let (gateway, key) = start_gateway(&provider);
     let server = gateway.url.trim_start_matches("http://");
     let proxy = FaultyProxy::start(server);
     fs::write(
@@ -143,6 +146,15 @@ fn a_bucket_costs_what_has_changed_and_survives_a_faulty_network() {
     run("for n in $(seq 20); do head -c 1M /dev/urandom > mnt/$n; done");
     cluster.sync();
     refuses_wrong_access(&cluster, &proxy, &key);
+    // A bucket would be lost together with the cluster of its gateway, by whatever address it is reached.
+    let base = cluster.base().display();
+    provider
+        .run(&format!(
+            "mirror dev s3://copies/own --credentials {base}/bucket.ini"
+        ))
+        .code_is(2)
+        .fails_naming(&["no copy outside the cluster"]);
+    assert_eq!(proxy.take_traffic().count("PUT", ""), 0);
 
     let target = format!("s3://copies/a/b {ACCESS}");
     let datafiles = mirror(&cluster, &target)["copied_objects"]
@@ -200,6 +212,11 @@ fn a_bucket_costs_what_has_changed_and_survives_a_faulty_network() {
     let one = proxy.take_traffic();
     show("one file of 1 MiB", &one);
     assert!(one.downloaded_bytes < 1_250_000, "{one:?}");
+    // An owner may remember only the bucket.
+    let listed = cluster
+        .run(&format!("extract {KIT} --from s3://copies {ACCESS} --list"))
+        .ok();
+    assert!(format!("{}{}", listed.stdout, listed.stderr).contains("s3://copies/a/b"));
     // A bucket that fails is not taken for lost data.
     proxy.set_mode(ProxyMode::DeniesData);
     cluster
@@ -233,9 +250,11 @@ fn a_bucket_costs_what_has_changed_and_survives_a_faulty_network() {
     run("diff -r -x note mnt one; grep small one/note; diff -r mnt view");
     cluster.run("umount ~/view").ok();
 
-    // The volume of the gateway is a second volume on the same directory.
+    // The volume of the gateway is a second volume in the same directory.
     a_disk_seeds_a_bucket(&cluster, &gateway.client(&key));
-    let other = cluster.run("mirror store ~/usb --keep 0 --json").ok();
+    let other = provider
+        .run(&format!("mirror store {base}/usb --keep 0 --json"))
+        .ok();
     assert_eq!(json_of(&other, "mirror")["freed_bytes"], 0);
     assert_extracts(&cluster, &format!("{KIT} --from ~/usb"), "mnt");
     survives_faults(&cluster, server, &key);

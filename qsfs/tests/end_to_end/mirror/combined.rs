@@ -32,6 +32,18 @@ fn disks_and_mirrors_give_the_newest_state_and_fill_the_gaps_of_each_other() {
     gives("--from ~/all --state 1", "first");
     gives("--from ~/all/disk0 --from ~/new", "third");
 
+    // A mirror whose newest state was lost gave its state before, although a further mirror had a newer one.
+    run(
+        r"cp -a all/old worn; cd worn/*/states; for name in *00000001-*; do
+            echo damaged > $(echo $name | sed 's/00000001-[0-9]*T/00000002-29990101T/'); done",
+    );
+    cluster
+        .run(&format!(
+            "extract {KIT} --from ~/worn --from ~/new --to ~/next"
+        ))
+        .code_is(14);
+    run("diff -r -x QSFS-INCOMPLETE.txt -x .qsfs-extract third next");
+
     // The new mirror loses both copies of its first journals, and each mirror loses another chunk of one file.
     run("for old in all/old/*/objects/*/{meta,spare}-*; do rm new/${old#all/old/}; done
          damage() { printf XXXX | dd of=$(find $1 -size +200k) bs=1 seek=$2 conv=notrunc status=none; }

@@ -38,7 +38,7 @@ fn each_journal_checkpoint_and_state_may_be_damaged_or_missing() {
     mirror(&cluster, "~/usb");
 
     // A mirror without spares gets them, and that is no damage.
-    let list = "find usb -name 'meta-*' -o -name 'spare-*' -o -path '*/states/0*' | sort";
+    let list = "find usb -name 'meta-*' -o -name 'spare-*' -o -path '*/states/0*' -o -path '*/lists/*' | sort";
     let names = run(list);
     assert_eq!(names.matches("/spare-").count() * 2, names.lines().count());
     run("find usb -name 'spare-*' -delete");
@@ -48,7 +48,7 @@ fn each_journal_checkpoint_and_state_may_be_damaged_or_missing() {
     for name in names.lines() {
         let path = cluster.base().join(name);
         let good = fs::read(&path).unwrap();
-        for flipped in [Some(20), Some(good.len() - 40), None] {
+        for flipped in [Some(20), Some(good.len().saturating_sub(40)), None] {
             eprintln!("{name}: {flipped:?}");
             match flipped {
                 Some(at) => flip(&path, at),

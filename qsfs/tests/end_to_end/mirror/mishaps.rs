@@ -1,9 +1,11 @@
 //! What happens to the target of a mirror over the years, and slips of its owner.
 
-use super::{KIT, SMALL, assert_extracts, json_of, mirror};
+use super::{Background, KIT, SMALL, assert_extracts, json_of, mirror, state_numbers, wait_report};
 use crate::filled_cluster::assert_has;
-use crate::harness::patient_cluster;
+use crate::harness::{PROGRAM, patient_cluster};
+use crate::idle_disks::set_agents;
 use qsfs_jepsen_tests::DevCluster;
+use qsfs_jepsen_tests::binary::{COMMAND_DEADLINE, run_within};
 use qsfs_jepsen_tests::dev_cluster::shell;
 use qsfs_jepsen_tests::requirements::is_root_to;
 use qsfs_jepsen_tests::wait::{holds, wait_for};
@@ -140,6 +142,20 @@ fn a_check_reads_the_disk_and_the_guards_work_in_time() {
             .code_is(2)
             .fails_naming(&["no copy outside the cluster"]);
     }
+    // A container sees nothing of the backend but the directory that it was given.
+    let hidden = cluster.backend_dirs().remove(0).1;
+    let mut contained = Command::new("unshare");
+    contained
+        .current_dir(cluster.base())
+        .env("HOME", cluster.scratch("home"))
+        .args(["--mount", "sh", "-ec"])
+        .arg(format!(
+            "mount -t tmpfs hidden {}; {PROGRAM} --cluster dev/cluster.toml mirror dev bound/copy",
+            hidden.display()
+        ));
+    run_within(&mut contained, COMMAND_DEADLINE)
+        .code_is(2)
+        .fails_naming(&["no copy outside the cluster"]);
     cluster.run("umount ~/other").ok();
     run("umount bound");
 
@@ -175,4 +191,125 @@ fn a_check_reads_the_disk_and_the_guards_work_in_time() {
         holds(copied.code == 0, copied.stderr)
     });
     assert_extracts(&cluster, &format!("{KIT} --from ~/usb"), "mnt");
+}
+
+/// The loss of states went unnoticed as long as one was left.
+#[test]
+fn states_that_were_deleted_by_hand_are_reported_and_expired_ones_are_not() {
+    let Some(cluster) = patient_cluster(SMALL) else {
+        return;
+    };
+    let run = |line: &str| shell(cluster.base(), line);
+    cluster.stop_snapshot_schedule();
+    let add_states = |count| {
+        for _ in 0..count {
+            run("echo more >> mnt/letter");
+            mirror(&cluster, "~/usb");
+        }
+    };
+    // Under its second name, the cluster hears nothing of what a pruning has deleted.
+    add_states(3);
+    run("mv usb other");
+    wait_for("the expiry", || {
+        let pruned = mirror(&cluster, "~/other --keep 0");
+        holds(pruned["states"] == 1, pruned)
+    });
+    run("mv other usb; cp -a usb drawer");
+    add_states(4);
+    // Another disk takes its turn at the same mount point.
+    run("mv usb full; mv drawer usb");
+    mirror(&cluster, "~/usb");
+    run("rm -r usb; mv full usb");
+    mirror(&cluster, "~/usb");
+
+    // A state in the middle, the oldest one, and the newest one.
+    for number in [5, 3, 7] {
+        run(&format!("rm usb/*/states/*0000000{number}-2*"));
+        cluster
+            .run("mirror dev ~/usb --check")
+            .code_is(3)
+            .fails_naming(&["that no copier has deleted"]);
+        assert_has(&cluster.run("status").stdout, &["MIRROR_DAMAGED"]);
+        mirror(&cluster, "~/usb --create");
+        mirror(&cluster, "~/usb --check");
+    }
+    assert_eq!(
+        state_numbers(&cluster, &format!("{KIT} --from ~/usb")),
+        ["4", "6", "7"]
+    );
+}
+
+/// A small file in each datafile kept the volume from shrinking, so the last state with all files expired.
+#[test]
+fn an_emptied_volume_keeps_its_states_while_compaction_is_paused() {
+    let Some(cluster) = patient_cluster(&format!("{SMALL} --tombstone-grace 1s")) else {
+        return;
+    };
+    let run = |line: &str| shell(cluster.base(), line);
+    cluster.stop_snapshot_schedule();
+    cluster.run("limit ~/mnt --compaction-limit pause").ok();
+    run("head -c 12M /dev/urandom > mnt/film; cp -r mnt first");
+    mirror(&cluster, "~/usb");
+    run("truncate -s 1K mnt/film");
+    cluster.sync_in_full();
+    wait_for("a held state", || {
+        let copied = mirror(&cluster, "~/usb");
+        holds(copied["held_states"] == 1, copied)
+    });
+    cluster.wait_finding("MIRROR_SHRUNK");
+    assert!(cluster.volume().unwrap().bytes > 12 << 20);
+    age_states(&cluster, 60);
+    assert_eq!(mirror(&cluster, "~/usb --keep 0")["expired_states"], 0);
+
+    // A new leader has not heard from the writer.
+    cluster.run("umount ~/mnt").ok();
+    let nodes = ["metad-1", "metad-2", "metad-3"];
+    cluster.kill(&nodes);
+    cluster.start_again(&nodes);
+    wait_for("a leader", || {
+        let volume = cluster.volume()?;
+        holds(
+            volume.excess_dead_bytes.is_none(),
+            "the report is still known",
+        )
+    });
+    assert_eq!(mirror(&cluster, "~/usb --keep 0")["expired_states"], 0);
+    assert_extracts(&cluster, &format!("{KIT} --from ~/usb --state 1"), "first");
+    let accepted = mirror(&cluster, "~/usb --keep 0 --accept-shrink");
+    assert_eq!(
+        (&accepted["states"], &accepted["held_states"]),
+        (&1.into(), &0.into())
+    );
+}
+
+/// The progress stood still until a whole datafile was copied, and a running copier said nothing of an absent tail.
+#[test]
+fn a_running_copier_tells_of_its_progress_and_of_an_absent_tail() {
+    let Some(cluster) = patient_cluster(&format!("{SMALL} --push-interval 24h")) else {
+        return;
+    };
+    let run = |line: &str| shell(cluster.base(), line);
+    run("head -c 12M /dev/urandom > mnt/film");
+    cluster.sync_in_full();
+    let slow = Background::qsfs(&cluster, "slow", "mirror dev ~/usb --upload-limit 100kB");
+    wait_report(&cluster, "a part of the datafile", |report, _| {
+        report.stored_bytes < 100_000 && report.left_bytes + 200_000 < report.state_bytes
+    });
+    drop(slow);
+
+    run("mkdir ssd");
+    set_agents(&cluster, "--tails ~/ssd");
+    cluster.run("volume set dev --fsync remote").ok();
+    let copier = Background::qsfs(&cluster, "copier", "mirror dev ~/usb --follow --every 1s");
+    cluster.sync_in_full();
+    wait_for("a tail on the SSD", || {
+        let found = run("seq 1000 >> mnt/letter; sync mnt/letter; find ssd -type f -size +2");
+        holds(!found.is_empty(), "it has no segment")
+    });
+    cluster.kill(&["mount"]);
+    run("mv ssd unmounted");
+    cluster.wait_finding("TAIL_ABSENT");
+    wait_for("the warning", || {
+        holds(copier.log().contains("TAIL_ABSENT"), copier.log())
+    });
 }

@@ -135,6 +135,39 @@ fn a_recovery_in_the_foreground_waits_for_room() {
     shell(site.base(), "cmp film new-mount/film");
 }
 
+/// `qsfs init` refused the machine for good.
+#[test]
+fn a_machine_whose_recovery_was_given_up_gets_a_new_volume() {
+    let Some(site) = Site::new() else {
+        return;
+    };
+    let run = |line: &str| shell(site.base(), line);
+    let [mut lost, mut new] = ["lost", "new"].map(|name| site.machine(name));
+    lost.set_up_server(INIT);
+    run("seq 100000 > lost-mount/report");
+    lost.run("mirror photos ~/usb").ok();
+    lost.power_off();
+    run("rm usb/*/objects/*/data-*");
+    let machine = "--location ams --disk @/a=1GiB --disk @/b=1GiB --mount @-mount";
+    let fails = |line: &str| {
+        run_within(
+            &mut new.command(&format!("{line} {machine}")),
+            COMMAND_DEADLINE,
+        )
+    };
+    fails("recover mirror ~/usb --kit ~/photos.kit").code_is(14);
+    for line in ["init", "init --volume photos"] {
+        fails(line).fails_naming(&["--volume with another name"]);
+    }
+    new.set_up_server(&format!("init --volume fresh {machine}"));
+    run("echo new > new-mount/letter");
+    new.run("sync @-mount").ok();
+    new.run("volume rm photos --now --apply").ok();
+    new.shut_down();
+    new.power_on();
+    new.wait_to_read("letter", "new\n");
+}
+
 /// Returns a cluster with 24 files of 1 MiB, and an empty one that has the directory of the first as `~/source`.
 fn two_clusters() -> Option<(DevCluster, DevCluster)> {
     let source = patient_cluster(&format!("{SMALL} --datafile-size 1MiB"))?;
@@ -157,7 +190,8 @@ fn an_interrupted_recovery_continues_and_downloads_each_object_once() {
         return;
     };
     let run = |line: &str| shell(other.base(), line);
-    let (gateway, key) = start_gateway(&other);
+    let provider = patient_cluster(SMALL).unwrap();
+    let (gateway, key) = start_gateway(&provider);
     let server = gateway.url.trim_start_matches("http://");
     let proxy = FaultyProxy::start(server);
     fs::write(

@@ -1,0 +1,92 @@
+//! Notices states that something other than a copier has deleted.
+//!
+//! The numbers of states are consecutive, and a copier marks those that it deletes. So any other missing number is a
+//! loss. It is reported only if the mirror also has fewer states than the cluster was last told. That reports each loss
+//! once, and spares the mirrors that older copiers have pruned without marks.
+
+use super::Copier;
+use crate::error::MirrorError;
+use crate::format::catalog::{Catalog, CopierMark};
+use crate::format::state::StateFile;
+use qsfs_proto::clock::millis;
+
+impl Copier {
+    /// Whether states are gone that the last report has counted. The holdings must have just been listed.
+    pub(super) async fn has_lost_states(&self) -> Result<bool, MirrorError> {
+        // A listing during the pruning of another copier may miss both a state and its mark.
+        Ok(self.lacks_states(&self.holdings.catalog)
+            && self.lacks_states(&self.mirror.catalog().await?))
+    }
+
+    fn lacks_states(&self, catalog: &Catalog) -> bool {
+        let report = self.reporter.current();
+        if catalog.states.len() as u64 >= report.states {
+            return false;
+        }
+        if catalog.states.is_empty() {
+            return true;
+        }
+        // Another disk that takes turns at this mount point lacks the last state too, but also lacks its journal.
+        let has_last_journal = self
+            .holdings
+            .objects
+            .binary_search_by_key(&report.head, |object| object.id.0)
+            .is_ok();
+        let lacks_last = has_last_journal
+            && self
+                .holdings
+                .newest
+                .as_ref()
+                .is_some_and(|state| state.head().0 < report.head);
+        // An expired state is no loss, unless it may have been held.
+        let time = self.source.metad.clock().heard_witnessed();
+        let first_wanted = time
+            .filter(|_| report.held_states == 0)
+            .and_then(|time| {
+                catalog.first_unexpired(&time, millis(self.keep()), self.mirror.target.clock())
+            })
+            .map_or(0, |state| state.number);
+        lacks_last
+            || catalog
+                .last_unexplained_number()
+                .is_some_and(|number| number > first_wanted)
+    }
+
+    /// Marks the numbers that are missing once these sorted states are deleted. Returns false if there is no room.
+    pub(super) async fn note_gone(&mut self, doomed: &[StateFile]) -> Result<bool, MirrorError> {
+        let runs = self.holdings.catalog.missing_numbers(doomed);
+        for &(first, last) in &runs {
+            let mark = CopierMark::Gone(first, last);
+            if !self.holdings.catalog.marks.contains_key(&mark) {
+                let text =
+                    "A copier knows that the states with these numbers are gone.\n".to_owned();
+                match self.mirror.put_text(&mark.path(), text).await {
+                    Err(error) if error.may_lack_room() => return Ok(false),
+                    stored => stored?,
+                }
+                self.holdings.catalog.marks.insert(mark, 0);
+            }
+        }
+        let newest = self
+            .holdings
+            .catalog
+            .newest()
+            .map_or(0, |state| state.number);
+        // A mark beyond the newest state is from before the mirror was begun anew.
+        let is_outdated = |mark: &CopierMark| match *mark {
+            CopierMark::Gone(first, last) => {
+                let includes =
+                    |run: &(u64, u64)| *run != (first, last) && run.0 <= first && last <= run.1;
+                last >= newest || runs.iter().any(includes)
+            }
+            _ => false,
+        };
+        let marks = self.holdings.catalog.marks.keys().copied();
+        let outdated: Vec<_> = marks.filter(is_outdated).collect();
+        for mark in outdated {
+            self.remove_mark(mark).await;
+            self.holdings.catalog.marks.remove(&mark);
+        }
+        Ok(true)
+    }
+}
