@@ -167,8 +167,8 @@ fn a_bucket_costs_what_has_changed_and_survives_a_faulty_network() {
     );
     let spares = first.count("PUT", "/meta-");
     assert_eq!((first.count("PUT", "/objects/") - spares) as u64, datafiles);
-    // The spare of each journal and of the state is one upload, and the check reads both copies.
-    let for_spares = 3 * (spares as u64 + 1);
+    // The spare of each journal, of each list and of the state is one upload, and the check reads both copies.
+    let for_spares = 3 * (spares + first.count("PUT", "/lists/spare-") + 1) as u64;
     assert!(
         first.requests.len() as u64 <= datafiles + for_spares + 40
             && first.uploaded_bytes < 21 << 20,
