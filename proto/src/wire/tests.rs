@@ -329,6 +329,7 @@ arb_struct!(ClientReport {
     slowdown,
     wanted_bytes,
     snapshots,
+    excess_dead_bytes,
 });
 arb_struct!(OverdueSnapshot { late_s, problem });
 arb_enum!(FsyncMode: |_| Self::Local, |_| Self::Remote, |r| Self::Degrade(Arb::arb(r)));
@@ -477,6 +478,7 @@ arb_struct!(BackendFacts {
     overdrawn_bytes,
     model,
     serial,
+    place,
 });
 arb_struct!(AddressCheck {
     agent,
@@ -722,6 +724,7 @@ arb_struct!(VolumeStatus {
     snapshots,
     needs_locations,
     journals_without_extra_parity,
+    excess_dead_bytes,
     mirrors,
     to_reencode,
     name,
@@ -788,6 +791,7 @@ arb_struct!(BackendStatus {
     path,
     model,
     serial,
+    place,
     free_bytes,
     id,
     location,
