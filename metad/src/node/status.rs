@@ -9,6 +9,7 @@ mod clocks;
 mod disk_names;
 pub(super) mod divergence;
 mod failing_machines;
+mod fenced_followers;
 pub mod findings;
 mod forecast;
 mod kits;
@@ -53,6 +54,7 @@ use crate::stored_backup::writer::StoredBackupState;
 use capacity::ClusterCapacity;
 use certificates::Certificates;
 pub(crate) use clocks::{ClockFaults, ClockProber};
+pub(crate) use fenced_followers::FencedFollowers;
 use findings::{StatusInputs, VolumeInputs};
 pub(super) use forecast::UsageHistory;
 pub(crate) use kits::KitGapAges;
@@ -291,6 +293,12 @@ fn find_in_reports(
         caller.role != Role::Client || volumes.any(|(volume, ..)| volume.name.as_str() == name)
     };
     found.extend(mounts::find(current(), may_see));
+    let name_of = |follower: &FollowerReport| {
+        let mut volumes = state.volumes.iter();
+        let followed = volumes.find(|(volume, ..)| follower.follows(volume.id));
+        followed.map(|(volume, ..)| volume.name.as_str())
+    };
+    found.extend(term.fenced_followers.find(&state.fenced, name_of, wall_ms));
     found
 }
 

@@ -1,5 +1,6 @@
 //! Polls metad for the state of the volume: its settings, its head, its lease and where its tail is.
 
+use super::follower::FollowerAge;
 use super::mount::Mount;
 use super::role::Role;
 use super::role::main_home::{HomeRule, MainHome};
@@ -153,6 +154,29 @@ impl VolumeView {
     }
 }
 
+impl FollowerAge {
+    /// Notes why metad has given no view, if that is what keeps a mount from getting newer changes. Returns whether the
+    /// problem was set.
+    fn note_failed_poll(&mut self, mount: &Mount, error: &MountError) -> bool {
+        if mount.role.get() == Role::Offline {
+            self.problem = waiting_text(&error.to_string());
+            return true;
+        }
+        // A cluster that refuses does not count as away, so nothing else would tell that the files are outdated.
+        let is_refused = matches!(
+            error.kind(),
+            ErrorKind::AccessDenied | ErrorKind::NoSuchVolume
+        );
+        let problem = format!("this mount keeps showing its last state: {error}");
+        let is_news = is_refused && mount.pusher().is_none() && self.problem != problem;
+        if is_news {
+            tracing::error!("{problem}");
+            self.problem = problem;
+        }
+        is_news
+    }
+}
+
 /// Whether this mount is a writer, and the volume has a head that this mount did not commit.
 fn has_foreign_head(mount: &Mount, volume: &Volume) -> bool {
     let head = volume.head.datafile;
@@ -276,13 +300,7 @@ impl Session {
                                 fetcher.note_metad_is_away();
                             }
                             // The role is checked under the lock of the age, so that no newer problem is overwritten.
-                            age.send_if_modified(|age| {
-                                let is_waiting = mount.role.get() == Role::Offline;
-                                if is_waiting {
-                                    age.problem = waiting_text(&error.to_string());
-                                }
-                                is_waiting
-                            });
+                            age.send_if_modified(|age| age.note_failed_poll(&mount, &error));
                             continue;
                         }
                     };

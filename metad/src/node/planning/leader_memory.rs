@@ -62,6 +62,7 @@ pub struct LeaderTerm {
     /// The newest plan, from which the status takes what repairs wait for.
     pub plan: Plan,
     pub(crate) stored_backup: crate::stored_backup::writer::StoredBackupState,
+    pub(crate) fenced_followers: crate::node::status::FencedFollowers,
     pub(crate) kit_gaps: crate::node::status::KitGapAges,
     pub(crate) clock_faults: crate::node::status::ClockFaults,
     /// The last agent that has joined in a history which this cluster lacks, and when it has called.

@@ -245,7 +245,13 @@ impl Directory for Service {
             );
             return Err(MetadError::Invalid(text).into());
         }
-        self.prepare_node_fences(caller, names).await
+        self.prepare_node_fences(caller, names).await?;
+        let now_ms = self.wall_ms();
+        self.memory.with_term(|term| {
+            let processes = term.processes.values();
+            term.fenced_followers.note_fence(names, processes, now_ms);
+        });
+        Ok(())
     }
 
     fn renew(&self, caller: &PeerIdentity, name: &str, csr_pem: &str) -> Result<String, CallError> {
@@ -300,6 +306,7 @@ impl Directory for Service {
             }
             let reports = &mut term.processes;
             if reports.remove(&key).is_none() {
+                term.fenced_followers.note_start(&report);
                 reports.retain(|_, old| old.received_ms + REPORT_LIFE_MS > now_ms);
             }
             if is_agent || reports.len() < REPORTS_MAX {
