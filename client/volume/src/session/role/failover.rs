@@ -170,8 +170,9 @@ impl Session {
             .is_none_or(|kind| kind.may_ask_for_lease(view.main, writer))
     }
 
-    /// Does what a start does after a restore of metad, once the follower of a home has found its head in the volume.
-    /// It has nothing to push again then, and may become the writer.
+    /// Does what a start does after a restore of metad, once a follower has found its head in the volume. It has
+    /// nothing to push again then, so it may evict, and that of a home may become the writer. Any other standby must be
+    /// mounted again.
     fn accept_restore(&self) {
         let began_anew = self
             .following
@@ -181,7 +182,7 @@ impl Session {
         let mut file = self.client_file.lock();
         let store = self.local();
         // The file may know that start already, if this session has begun with the losing side.
-        if !self.terms.is_unshared_home()
+        if (self.terms.tail.standby && !self.terms.is_unshared_home())
             || began_anew <= self.mount.cache.last_compared()
             || store.unpushed_bytes() > 0
         {

@@ -373,3 +373,29 @@ async fn a_former_writer_hides_no_loss_of_a_volume_that_was_recovered_from_a_mir
         }
     }
 }
+
+/// A follower refused to evict anything after a restore, until it was mounted again.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_follower_evicts_again_once_it_has_found_its_head_after_a_restore() {
+    let cluster = FakeCluster::new("2+1", 0, 1);
+    let temp = tempfile::tempdir().unwrap();
+    let (writer, backup) = with_backup(&cluster, &temp.path().join("writer")).await;
+    let reader = SessionParts {
+        read_only: true,
+        ..parts(&cluster, &temp.path().join("follower"), 2)
+    };
+    let follower = Session::begin(reader).await.unwrap();
+    cluster.restore(&backup);
+    assert!(!follower.cache().may_evict());
+    write(&writer, "later", &contents(3, 4_000_000));
+    sync(&writer).await.unwrap();
+    let never = tokio_util::sync::CancellationToken::new();
+    tokio::select! {
+        () = follower.change_roles(|| {}, &never) => panic!("the follower was fenced"),
+        () = until("the follower may not evict", async || follower.cache().may_evict()) => {}
+    }
+    follower.evict_all();
+    check_files(&follower, &[("old", 1), ("new", 2)]).await;
+    follower.stop().await;
+    writer.stop().await;
+}
