@@ -2,17 +2,18 @@
 
 use crate::filesystem::Caller;
 use crate::filesystem::{AttributeChange, FileSystem, FsError, Seek, TimeChange};
-use crate::namespace::Attributes;
 use crate::namespace::operation::{Ino, XattrMode};
+use crate::namespace::{Attributes, FileExtent, Time};
 use std::collections::HashMap;
-use std::ops::ControlFlow;
+use std::ops::{ControlFlow, Range};
 use std::sync::Arc;
 use tokio::runtime::Handle;
 
 const PART_BYTES: u64 = 1 << 20;
 
 /// Copies all files of `from` into `to`, and preserves owners, modes, times, flags, extended attributes, holes and hard
-/// links. `from` must not change meanwhile. This function blocks, and must be called within a Tokio runtime.
+/// links. Bytes whose loss was accepted are lost in the copy too. `from` must not change meanwhile. This function
+/// blocks, and must be called within a Tokio runtime.
 pub fn copy_tree(from: &Arc<FileSystem>, to: &FileSystem) -> Result<(), FsError> {
     let mut directories = vec![(from.getattr(Ino::ROOT)?, Ino::ROOT)];
     let mut linked = HashMap::new();
@@ -81,13 +82,42 @@ fn copy_contents(
         };
         end = from.seek_exact(file.ino, at, Seek::Hole)?;
         while at < end {
-            let mut buffer = vec![0; (end - at).min(PART_BYTES) as usize];
-            let read = from.read(file.ino, at, &mut buffer)?;
-            let data = Handle::current()
-                .block_on(Arc::clone(from).complete_read(file.ino, at, buffer, read))?;
+            let part_end = end.min(at + PART_BYTES);
+            let extents = from
+                .namespace()
+                .extents(file.ino, at, part_end, usize::MAX)?;
+            let (is_lost, bytes) = match extents.into_iter().find(FileExtent::is_lost) {
+                Some(lost) if lost.start <= at => (true, lost.end().min(part_end) - at),
+                Some(lost) => (false, lost.start - at),
+                None => (false, part_end - at),
+            };
+            let mut data = vec![0; bytes.min(PART_BYTES) as usize];
+            if !is_lost {
+                let read = from.read(file.ino, at, &mut data)?;
+                data = Handle::current()
+                    .block_on(Arc::clone(from).complete_read(file.ino, at, data, read))?;
+            }
             to.write(copy, at, &data, false, Caller::current())?;
-            at += PART_BYTES;
+            if is_lost {
+                mark_lost(to, copy, at..at + bytes)?;
+            }
+            at += bytes;
         }
+    }
+}
+
+/// Marks a range of a file as lost. It must have data, because only stored bytes can be marked.
+fn mark_lost(filesystem: &FileSystem, file: Ino, range: Range<u64>) -> Result<(), FsError> {
+    // The extents are listed again after each mark, because compaction may have moved the bytes just before it.
+    loop {
+        let namespace = filesystem.namespace();
+        let extents = namespace.extents(file, range.start, range.end, usize::MAX)?;
+        let Some(extent) = extents.into_iter().find(|extent| !extent.is_lost()) else {
+            return Ok(());
+        };
+        let stored = |at: u64| extent.offset + at.clamp(extent.start, extent.end()) - extent.start;
+        let lost = stored(range.start)..stored(range.end);
+        filesystem.mark_lost(file, &extent, lost, Time::now())?;
     }
 }
 

@@ -221,9 +221,14 @@ impl Provisioner {
                 self.change_snapshot(&source, &temporary, false).await?;
             }
             let copy = async |from: &Session| {
-                Ok(tokio::task::block_in_place(|| {
-                    copy_tree(&from.filesystem, &target.filesystem)
-                })?)
+                let copied =
+                    tokio::task::block_in_place(|| copy_tree(&from.filesystem, &target.filesystem));
+                copied.with_context(|| {
+                    format!(
+                        "copying the files of {source}; if some cannot be read, `qsfs fsck {source}` names them and \
+                         the next step"
+                    )
+                })
             };
             open(
                 &format!(

@@ -56,6 +56,36 @@ fn all_extents(fs: &FileSystem) -> Vec<crate::namespace::FileExtent> {
     all
 }
 
+/// The Kubernetes driver could not clone a volume with lost bytes.
+#[test]
+fn a_copy_of_the_tree_has_the_same_lost_bytes_and_all_others() {
+    const BYTES: usize = 3_000;
+    let dirs = [scratch(), scratch()];
+    let [from, to] = [0, 1].map(|at| Run::new(dirs[at].path()).filesystem);
+    let created = from.mknod(Ino::ROOT, b"file", libc::S_IFREG | 0o644, 0, at(2));
+    assert_eq!(created.unwrap().ino, FILE);
+    from.write(FILE, 0, &[7; BYTES], false, at(2)).unwrap();
+    for (start, end) in [(0, 10), (1_000, 1_500), (2_990, 3_000)] {
+        let extent = from.namespace().extents(FILE, start, end, 1).unwrap()[0];
+        let stored = |at: u64| extent.offset + at - extent.start;
+        from.mark_lost(FILE, &extent, stored(start)..stored(end), at(3).now)
+            .unwrap();
+    }
+    let runtime = tokio::runtime::Builder::new_current_thread().build();
+    let runtime = runtime.unwrap();
+    let _entered = runtime.enter();
+    crate::tree_copy::copy_tree(&from, &to).unwrap();
+    let bytes = |fs: &FileSystem| {
+        Vec::from_iter((0..BYTES as u64).map(|at| {
+            let mut byte = [0];
+            fs.read(FILE, at, &mut byte).ok().map(|_| byte[0])
+        }))
+    };
+    assert_eq!(bytes(&to).iter().flatten().count(), BYTES - 520);
+    assert_eq!(bytes(&to), bytes(&from));
+    all_extents(&to);
+}
+
 proptest! {
     #![proptest_config(ProptestConfig { cases: 96, rng_seed: RngSeed::Fixed(85), ..ProptestConfig::default() })]
 
