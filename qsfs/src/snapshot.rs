@@ -176,11 +176,15 @@ impl VolumeAccess {
         cluster: &ClusterChoice,
         action: SnapshotAction,
     ) -> anyhow::Result<Snapshots> {
+        let is_listing = action == SnapshotAction::List;
         let Some(client) = self.mount(cluster).await? else {
-            let read_only = action == SnapshotAction::List;
-            let command = async |session: &Session| session.snapshots(action).await;
-            return self.open(cluster, read_only, command).await;
+            let command = async |session: &Session| {
+                let _spinner = is_listing.then(measuring_spinner);
+                session.snapshots(action).await
+            };
+            return self.open(cluster, is_listing, command).await;
         };
+        let _spinner = is_listing.then(measuring_spinner);
         Ok(client.call(requests::Snapshots { action }).await?)
     }
 
@@ -299,6 +303,13 @@ impl VolumeAccess {
             "restored; the state from before is snapshot {before}\n"
         ))
     }
+}
+
+/// Shows that the sizes of the snapshots are being measured, until the result is dropped.
+fn measuring_spinner() -> indicatif::ProgressBar {
+    let spinner = crate::progress::spinner("measuring the snapshots");
+    let style = indicatif::ProgressStyle::with_template("{spinner} {msg}, for {elapsed} so far");
+    spinner.with_style(style.expect("the template is right"))
 }
 
 pub(crate) async fn run(command: &SnapshotCommand, cluster: &ClusterChoice) -> anyhow::Result<()> {

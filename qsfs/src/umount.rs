@@ -5,13 +5,15 @@ mod other_namespaces;
 
 use crate::control::call_with_progress;
 use crate::exit::CommandError;
-use crate::units;
+use crate::{progress, units};
 use anyhow::Context as _;
 use clap::Args;
 use qsfs_admin::mount_users::{self, Device, MountUser};
 use qsfs_admin::write_back::{self, CommandDeadline};
 use qsfs_fuse_client::fuse::{MountedVolume, detach_dead_mount};
-use qsfs_volume::control::{self, BUSY, Client, ControlError, requests};
+use qsfs_volume::control::{
+    self, BUSY, Client, ControlError, LEFT_BELOW_POLICY, Progress, requests,
+};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio::time::Instant;
@@ -59,14 +61,8 @@ pub(crate) async fn run(arguments: &UmountArguments) -> anyhow::Result<()> {
     let device = Device::of(&found.root)?;
     let client = Client::new(found.socket.clone());
     let report = tokio::time::timeout_at(deadline.at, client.call(requests::Report)).await;
-    if let Ok(Ok(report)) = &report
-        && report.below_policy > 0
-    {
-        crate::output::notice(
-            "some data is stored below its policy, and may be only at this home. Unmounting does not wait for the \
-             other locations; `qsfs status` shows when they have it",
-        );
-    }
+    // A mount before 0.11.0 does not tell what its last push leaves.
+    let was_below_policy = matches!(&report, Ok(Ok(report)) if report.below_policy > 0);
     match report {
         // The kernel has nothing of a shared mount that no process uses, and a blocked one would not answer.
         Ok(Ok(report)) if report.shared.is_some() => {}
@@ -75,7 +71,7 @@ pub(crate) async fn run(arguments: &UmountArguments) -> anyhow::Result<()> {
         _ => write_back::write_back(&found, deadline).await?,
     }
     let timeout_ms = deadline.timeout_ms();
-    match call_with_progress("pushing", &client, requests::Unmount { timeout_ms }).await {
+    match push_and_unmount(&client, timeout_ms, was_below_policy).await {
         Ok(()) => wait_until_ended((&mounted, device), &found.socket, timeout_ms.is_none()).await,
         // A process opened the mount during the push.
         Err(ControlError::Refused { code, .. }) if code == BUSY => {
@@ -94,6 +90,29 @@ pub(crate) async fn run(arguments: &UmountArguments) -> anyhow::Result<()> {
         }
         Err(error) => Err(error.into()),
     }
+}
+
+/// Asks the mount to push and to end, and tells the user if data stays below its policy.
+async fn push_and_unmount(
+    client: &Client,
+    timeout_ms: Option<u64>,
+    mut is_below_policy: bool,
+) -> Result<(), ControlError> {
+    let bar = progress::push("pushing");
+    let show = |step: Progress| match step.blocked == LEFT_BELOW_POLICY {
+        true => is_below_policy = true,
+        false => progress::show_push(&bar, &step),
+    };
+    let request = requests::Unmount { timeout_ms };
+    let answer = client.call_with_progress(request, show).await;
+    bar.finish_and_clear();
+    if is_below_policy {
+        crate::output::notice(
+            "some data is stored below its policy, and may be only at this home. Unmounting does not wait for the \
+             other locations; `qsfs status` shows when they have it",
+        );
+    }
+    answer
 }
 
 /// Fails if a process uses the mount: after an unmount, its calls would fail and its unwritten data would be

@@ -37,6 +37,10 @@ pub const STRANDED: &str = "STRANDED";
 /// Error code if everything is stored at full policy, except file contents that are damaged.
 #[doc(hidden)]
 pub const DAMAGED: &str = "DAMAGED";
+/// The text of the last [`Progress`] of an unmount, if datafiles stay below their policy. The answer cannot say that,
+/// because the process may end before it answers. Commands compare this text, so it must not change.
+#[doc(hidden)]
+pub const LEFT_BELOW_POLICY: &str = "some data stays below its policy";
 
 /// A request to a mount.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

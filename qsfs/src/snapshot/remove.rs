@@ -52,6 +52,7 @@ enum VolumeLink<'a> {
 
 impl VolumeLink<'_> {
     async fn effect(&self, names: Option<Vec<String>>) -> anyhow::Result<RemovalEffect> {
+        let _spinner = super::measuring_spinner();
         match self {
             Self::Mount(client) => {
                 let answer = client.call(requests::SnapshotRemoval { names }).await;

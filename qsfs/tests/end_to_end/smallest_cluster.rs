@@ -134,3 +134,18 @@ fn copies_on_the_last_disk_are_below_any_policy_until_they_are_spread() {
     cluster.kill(&["agent-loc1-1"]);
     read_from_backends(&cluster);
 }
+
+/// `qsfs umount` looked for data below its policy only before its own push.
+#[test]
+fn an_unmount_says_that_its_last_push_stays_at_one_location() {
+    let Some(cluster) = start("2", "1+1") else {
+        return;
+    };
+    cluster.on_mount(&["sync"], &[]).ok();
+    cluster.kill(&["agent-loc2-1"]);
+    shell(cluster.base(), "echo last > mnt/file");
+    assert_has(
+        &cluster.on_mount(&["umount"], &[]).ok().stderr,
+        &["may be only at this home"],
+    );
+}

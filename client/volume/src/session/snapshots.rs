@@ -19,6 +19,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 use time::OffsetDateTime;
+use tokio_util::sync::CancellationToken;
 
 /// The limit on snapshots that get an automatic name within one second.
 const SAME_NAME_MAX: u32 = 100;
@@ -43,9 +44,13 @@ pub fn snapshot_error(error: &FsError) -> String {
 
 impl Session {
     /// Carries out a user's request about snapshots. When this returns, the change is durable on the local disk.
+    /// Dropping the future stops the scan of a listing, but no change.
     pub async fn snapshots(&self, action: SnapshotAction) -> Result<Snapshots, FsError> {
         let filesystem = Arc::clone(&self.filesystem);
-        let done = tokio::task::spawn_blocking(move || carry_out(&filesystem, action)).await;
+        let cancelled = CancellationToken::new();
+        let _guard = cancelled.clone().drop_guard();
+        let work = move || carry_out(&filesystem, action, &cancelled);
+        let done = tokio::task::spawn_blocking(work).await;
         done.unwrap_or(Err(INTERRUPTED))
     }
 
@@ -58,18 +63,21 @@ impl Session {
         done.unwrap_or(Err(INTERRUPTED))
     }
 
-    /// Says what the removal of these snapshots would free, or of all snapshots that have no hold.
+    /// Says what the removal of these snapshots would free, or of all snapshots that have no hold. Dropping the future
+    /// stops the scan.
     #[doc(hidden)]
     pub async fn snapshot_removal(
         &self,
         names: Option<Vec<String>>,
     ) -> Result<RemovalEffect, FsError> {
         let filesystem = Arc::clone(&self.filesystem);
+        let cancelled = CancellationToken::new();
+        let _guard = cancelled.clone().drop_guard();
         let measure = move || {
             let names: Option<BTreeSet<_>> =
                 names.map(|names| names.into_iter().map(String::into_bytes).collect());
             let is_removed = |name: &[u8]| names.as_ref().is_none_or(|names| names.contains(name));
-            let sizes = sizes_if_possible(&filesystem, &is_removed);
+            let sizes = sizes_if_possible(&filesystem, &is_removed, &cancelled);
             summarize(&filesystem, filesystem.snapshots()?, &sizes)
         };
         let cluster = &self.context.cluster;
@@ -155,11 +163,15 @@ fn compare(
     Ok(changed)
 }
 
-fn carry_out(filesystem: &FileSystem, action: SnapshotAction) -> Result<Snapshots, FsError> {
+fn carry_out(
+    filesystem: &FileSystem,
+    action: SnapshotAction,
+    cancelled: &CancellationToken,
+) -> Result<Snapshots, FsError> {
     let mut shown = None;
     let mut sizes = BTreeMap::new();
     match action {
-        SnapshotAction::List => sizes = sizes_if_possible(filesystem, &|_| true),
+        SnapshotAction::List => sizes = sizes_if_possible(filesystem, &|_| true, cancelled),
         SnapshotAction::Create { name } => {
             let made = match name {
                 Some(name) => filesystem.create_snapshot(name.as_bytes(), false, Time::now())?,
@@ -190,8 +202,10 @@ fn carry_out(filesystem: &FileSystem, action: SnapshotAction) -> Result<Snapshot
 fn sizes_if_possible(
     filesystem: &FileSystem,
     is_removed: &dyn Fn(&[u8]) -> bool,
+    cancelled: &CancellationToken,
 ) -> BTreeMap<u64, SnapshotSize> {
-    let measured = filesystem.namespace().snapshot_sizes_removing(is_removed);
+    let namespace = filesystem.namespace();
+    let measured = namespace.snapshot_sizes_removing(is_removed, &|| cancelled.is_cancelled());
     measured.unwrap_or_else(|error| {
         tracing::warn!(%error, "the sizes of the snapshots cannot be measured");
         BTreeMap::new()

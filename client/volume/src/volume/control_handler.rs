@@ -6,7 +6,9 @@ use super::{DetachError, Frontend};
 use crate::access_keys::AccessKeyAction;
 use crate::backlog::WaitLimit;
 use crate::control::server::{Handler, Refusal};
-use crate::control::{Answer, BUSY, DAMAGED, Progress, Request, STRANDED};
+use crate::control::{
+    Answer, BUSY, DAMAGED, LEFT_BELOW_POLICY, Progress, Request, STRANDED, SnapshotAction,
+};
 use crate::error::MountError;
 use crate::pins::{PinError, Pins};
 use crate::push::SettleError;
@@ -33,8 +35,8 @@ const BUSY_PATIENCE: Duration = Duration::from_secs(1);
 /// Pause between two attempts to unmount.
 const BUSY_LOOK_EVERY: Duration = Duration::from_millis(50);
 
-/// Time between two signs of life during a search.
-const SEARCH_PROGRESS_EVERY: Duration = Duration::from_secs(1);
+/// Time between two signs of life during a scan of the snapshots.
+const SCAN_PROGRESS_EVERY: Duration = Duration::from_secs(1);
 
 /// Answers requests for one mount.
 pub(super) struct ControlHandler {
@@ -207,6 +209,12 @@ impl ControlHandler {
                 tracing::info!(limits = ?self.session.limits(), "the limits of the mount were changed");
                 Ok(self.report())
             }
+            Request::Snapshots {
+                action: action @ SnapshotAction::List,
+            } => {
+                let listing = self.session.snapshots(action);
+                self.scan(listing, &progress).await.map(Answer::Snapshots)
+            }
             Request::Snapshots { action } => {
                 let done = self.session.snapshots(action).await;
                 done.map(Answer::Snapshots)
@@ -218,12 +226,13 @@ impl ControlHandler {
                     .map_err(|error| snapshot_refusal(&error))
             }
             Request::SnapshotRemoval { names } => {
-                let done = self.session.snapshot_removal(names).await;
-                done.map(Answer::SnapshotRemoval)
-                    .map_err(|error| snapshot_refusal(&error))
+                let measuring = self.session.snapshot_removal(names);
+                let effect = self.scan(measuring, &progress).await;
+                effect.map(Answer::SnapshotRemoval)
             }
             Request::FindVersions { pattern, limit } => {
-                self.find_versions(pattern, limit, &progress).await
+                let search = self.session.find_versions(pattern, limit);
+                self.scan(search, &progress).await.map(Answer::Versions)
             }
             Request::Space => match self.session.space_report().await {
                 Ok(report) => Ok(Answer::Space(report)),
@@ -237,30 +246,25 @@ impl ControlHandler {
                 Ok(changes) => Ok(Answer::Changes { changes }),
                 Err(error) => Err(snapshot_refusal(&error)),
             },
-            Request::Unmount { timeout_ms } => match self.sync(timeout_ms, true, progress).await {
-                Err(refusal) if refusal.code != "READ_ONLY" => Err(refusal),
-                _ => self.unmount().await,
-            },
+            Request::Unmount { timeout_ms } => self.push_and_unmount(timeout_ms, progress).await,
         }
     }
 
-    /// Reports progress meanwhile, because only then does the server notice that the command has ended.
-    async fn find_versions(
+    /// Runs a scan of the snapshots. Reports progress meanwhile, because only then does the server notice that the
+    /// command has ended.
+    async fn scan<T>(
         &self,
-        pattern: PathBuf,
-        limit: u32,
+        scan: impl Future<Output = Result<T, FsError>>,
         progress: &mpsc::Sender<Progress>,
-    ) -> Result<Answer, Refusal> {
-        let mut search = std::pin::pin!(self.session.find_versions(pattern, limit));
+    ) -> Result<T, Refusal> {
+        let mut scan = std::pin::pin!(scan);
         loop {
             tokio::select! {
-                found = &mut search => {
-                    return found.map(Answer::Versions).map_err(|error| snapshot_refusal(&error));
-                }
+                found = &mut scan => return found.map_err(|error| snapshot_refusal(&error)),
                 () = self.session.until_stopped() => {
                     return Err(failed("the mount ends or recovers; repeat the command"));
                 }
-                () = tokio::time::sleep(SEARCH_PROGRESS_EVERY) => drop(progress.try_send(Progress::default())),
+                () = tokio::time::sleep(SCAN_PROGRESS_EVERY) => drop(progress.try_send(Progress::default())),
             }
         }
     }
@@ -290,6 +294,25 @@ impl ControlHandler {
         };
         let synced = self.session.sync_within(limit, allow_degraded, &tell).await;
         synced.map(Answer::Synced).map_err(|error| refusal(&error))
+    }
+
+    async fn push_and_unmount(
+        &self,
+        timeout_ms: Option<u64>,
+        progress: mpsc::Sender<Progress>,
+    ) -> Result<Answer, Refusal> {
+        match self.sync(timeout_ms, true, progress.clone()).await {
+            Err(refusal) if refusal.code != "READ_ONLY" => return Err(refusal),
+            Ok(Answer::Synced(synced)) if synced.below_policy > 0 => {
+                let last = Progress {
+                    blocked: LEFT_BELOW_POLICY.to_owned(),
+                    ..Progress::default()
+                };
+                let _ = progress.send(last).await;
+            }
+            _ => {}
+        }
+        self.unmount().await
     }
 
     /// Unmounts unless the mount is in use. The process then ends, as it does after any other unmount.

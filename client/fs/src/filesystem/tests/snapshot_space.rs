@@ -50,6 +50,35 @@ fn bytes_that_a_copy_shares_are_not_freed() {
     assert_eq!((size.unique_bytes, size.with_older_bytes), (300, 300));
 }
 
+/// The mount went on measuring when the command had been interrupted.
+#[test]
+fn a_cancelled_measurement_ends_each_scan_at_its_first_row() {
+    let dir = scratch();
+    let run = Run::new(dir.path());
+    let fs = &run.filesystem;
+    let names = Vec::from_iter((0..50).map(|number| format!("file{number}").into_bytes()));
+    for name in &names {
+        let file = fs.mknod(Ino::ROOT, name, libc::S_IFREG | 0o644, 0, at(2));
+        let file = file.unwrap().ino;
+        fs.write(file, 0, b"data", false, at(2)).unwrap();
+    }
+    fs.create_snapshot(b"before", false, at(3).now).unwrap();
+    for name in &names {
+        fs.unlink(Ino::ROOT, name, at(4)).unwrap();
+    }
+    let measure = |is_cancelled: bool| {
+        let rows = std::cell::Cell::new(0);
+        let count = || {
+            rows.set(rows.get() + 1);
+            is_cancelled
+        };
+        let sizes = fs.namespace().snapshot_sizes_removing(&|_| true, &count);
+        (sizes.unwrap().len(), rows.get())
+    };
+    assert!(matches!(measure(false), (1, 50..)));
+    assert!(matches!(measure(true), (0, ..=5)));
+}
+
 proptest! {
     #![proptest_config(ProptestConfig { cases: 96, rng_seed: RngSeed::Fixed(104), ..ProptestConfig::default() })]
 
@@ -71,7 +100,7 @@ proptest! {
             staying.extend((held || left_out).then_some(snapshot.number));
             spared.extend(left_out.then(|| snapshot.name.clone()));
         }
-        let sizes = fs.namespace().snapshot_sizes_removing(&|name| !spared.contains(name)).unwrap();
+        let sizes = fs.namespace().snapshot_sizes_removing(&|name| !spared.contains(name), &|| false).unwrap();
 
         let mut needers = BTreeMap::<_, Vec<u64>>::new();
         for number in sizes.keys().copied().chain([0]) {

@@ -34,14 +34,16 @@ pub struct SnapshotSize {
 impl Namespace {
     /// The sizes of all snapshots by their numbers. Operations continue in the meantime.
     pub fn snapshot_sizes(&self) -> Result<BTreeMap<u64, SnapshotSize>, NamespaceError> {
-        self.snapshot_sizes_removing(&|_| true)
+        self.snapshot_sizes_removing(&|_| true, &|| false)
     }
 
-    /// Like [`Self::snapshot_sizes`], if the snapshots stay for whose names `is_removed` returns false.
+    /// Like [`Self::snapshot_sizes`], if the snapshots stay for whose names `is_removed` returns false. Once
+    /// `is_cancelled` returns true, the scans end, and the result is empty.
     #[doc(hidden)]
     pub fn snapshot_sizes_removing(
         &self,
         is_removed: &dyn Fn(&[u8]) -> bool,
+        is_cancelled: &dyn Fn() -> bool,
     ) -> Result<BTreeMap<u64, SnapshotSize>, NamespaceError> {
         let timeline = Timeline::of(self)?;
         // `staying_before[i]` is the number of snapshots before snapshot `i` that stay.
@@ -57,10 +59,17 @@ impl Namespace {
             unique_bytes: 0,
             with_older_bytes: 0,
         };
-        let mut sizes: Vec<_> = timeline.bytes()?.into_iter().map(size).collect();
+        let mut sizes: Vec<_> = timeline
+            .bytes(is_cancelled)?
+            .into_iter()
+            .map(size)
+            .collect();
         let mut next = Some((DatafileId(0), 0));
         while let Some(first) = next {
-            let kept = timeline.only_in_snapshots(first, &staying_before)?;
+            let kept = timeline.only_in_snapshots(first, &staying_before, is_cancelled)?;
+            if is_cancelled() {
+                return Ok(BTreeMap::new());
+            }
             for (_, bytes, needers) in kept.iter() {
                 let size = &mut sizes[needers.newest];
                 if needers.oldest == needers.newest {
@@ -85,7 +94,7 @@ impl Namespace {
 impl Timeline {
     /// Computes the size of each snapshot. It starts with the current size, subtracts the files that are newer than the
     /// snapshot, and undoes the changes of the other files.
-    fn bytes(&self) -> Result<Vec<u64>, TableError> {
+    fn bytes(&self, is_cancelled: &dyn Fn() -> bool) -> Result<Vec<u64>, TableError> {
         let Some(oldest) = self.snapshots.first() else {
             return Ok(Vec::new());
         };
@@ -112,9 +121,13 @@ impl Timeline {
                     0..self.first_with(number_in(key, 1)?),
                     -allocated(key, Some(row))?,
                 );
-                Ok(Continue(()))
+                Ok(if is_cancelled() {
+                    Break(())
+                } else {
+                    Continue(())
+                })
             })?;
-        self.scan_kept(b'i', &mut |key, former, snapshots| {
+        self.scan_kept(b'i', is_cancelled, &mut |key, former, snapshots| {
             let today = self.rows.get(key)?;
             add(
                 snapshots,
@@ -134,10 +147,11 @@ impl Timeline {
         &self,
         first: StoredAt,
         staying_before: &[usize],
+        is_cancelled: &dyn Fn() -> bool,
     ) -> Result<KeptBytes, TableError> {
         let stored = |extent: &FileExtent| extent.offset..extent.offset + extent.bytes;
         let mut kept = KeptBytes::starting_at(first, RANGES_MAX);
-        self.scan_kept(b'e', &mut |key, former, snapshots| {
+        self.scan_kept(b'e', is_cancelled, &mut |key, former, snapshots| {
             let extent = former.map(|row| FileExtent::decode(key, &row));
             if let Some(extent) = extent.transpose()?.filter(|extent| !extent.is_lost()) {
                 let needers = Needers {
@@ -157,7 +171,7 @@ impl Timeline {
             unseen_bytes = unseen_bytes.saturating_add(live.unwrap_or(0));
         }
         self.rows.scan(b"e", b"f", &mut |key, row| {
-            if unseen_bytes == 0 {
+            if unseen_bytes == 0 || is_cancelled() {
                 return Ok(Break(()));
             }
             let extent = FileExtent::decode(key, row)?;

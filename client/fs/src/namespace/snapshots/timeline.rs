@@ -79,8 +79,13 @@ impl Timeline {
             .partition_point(|snapshot| snapshot.number <= number)
     }
 
-    /// Visits the kept rows of one type.
-    pub(super) fn scan_kept(&self, kind: u8, visit: &mut VisitKept<'_>) -> Result<(), TableError> {
+    /// Visits the kept rows of one type, until `is_cancelled` returns true.
+    pub(super) fn scan_kept(
+        &self,
+        kind: u8,
+        is_cancelled: &dyn Fn() -> bool,
+        visit: &mut VisitKept<'_>,
+    ) -> Result<(), TableError> {
         let mut last_key = Vec::new();
         let mut last_end = 0;
         self.rows
@@ -96,7 +101,11 @@ impl Timeline {
                 if start < end {
                     visit(key, history::decode(kept), start..end)?;
                 }
-                Ok(Continue(()))
+                Ok(if is_cancelled() {
+                    Break(())
+                } else {
+                    Continue(())
+                })
             })
     }
 
