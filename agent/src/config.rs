@@ -221,6 +221,12 @@ pub fn configured_backends(data: &Path) -> Option<(Vec<ConfiguredBackend>, Vec<S
     Some((backends.collect(), config.metad))
 }
 
+/// Returns where the agent with the data directory `data` listens, and the `host:port` at which others reach it.
+pub fn configured_addresses(data: &Path) -> Option<(SocketAddr, String)> {
+    let config = AgentDir::read(data).ok()??;
+    Some((config.listen, config.endpoint))
+}
+
 const fn is_zero(number: &u32) -> bool {
     *number == 0
 }

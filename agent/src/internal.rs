@@ -6,7 +6,9 @@ pub use crate::backends::tails_dir::{
     TAILS_ROOT, could_keep_tails_on_ssd, keeps_tails_in, missing_tails,
 };
 pub use crate::certificate::renew_certificate_with;
-pub use crate::config::{ConfiguredBackend, backend_capacity, configured_backends, has_backend};
+pub use crate::config::{
+    ConfiguredBackend, backend_capacity, configured_addresses, configured_backends, has_backend,
+};
 pub use crate::join::{PendingJoin, begin_join};
 pub use crate::maintenance::{InvalidTimeOfDay, MaintenanceTime};
 pub use crate::mounts::{MOUNTS_FILE, report_absent_mounts};

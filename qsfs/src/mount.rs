@@ -206,8 +206,7 @@ async fn start(
         std::env::set_current_dir("/")?;
     }
     // This comes before any wait for the cluster, during which other programs start.
-    let is_service = std::env::var_os(qsfs_machine::internal::SERVICE_VARIABLE).is_some();
-    if (is_service || request.home().is_some())
+    if (is_service() || request.home().is_some())
         && request.arguments.foreground
         && !request.arguments.replace
     {
@@ -215,7 +214,7 @@ async fn start(
         if let (Err(error), true) = (&checked, request.arguments.report_start) {
             background::report_failure(error);
         }
-        restart::seal(&checked?.path);
+        qsfs_machine::internal::seal_mount_point(&checked?.path);
     }
     let arguments = &request.arguments;
     let without_cluster = match request.options.allow_offline || arguments.replace {
@@ -241,6 +240,11 @@ async fn start(
         background::report_failure(error);
     }
     served
+}
+
+/// Whether systemd or the supervisor of a container runs this mount.
+fn is_service() -> bool {
+    std::env::var_os(qsfs_machine::internal::SERVICE_VARIABLE).is_some()
 }
 
 /// Gives the mount of a machine the present name of its volume.
@@ -352,6 +356,10 @@ async fn foreground(
         inherited,
     };
     let unmount = shutdown.child_token();
+    // Any other mount point would take files while the mount starts again.
+    if is_service() {
+        tokio::spawn(restart::watch_certificate(options.clone(), unmount.clone()));
+    }
     let mount = SourceMount {
         source: &arguments.source,
         options,

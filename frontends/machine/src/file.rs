@@ -8,6 +8,7 @@ use crate::volumes::MachineVolume;
 use anyhow::Context as _;
 use qsfs_admin::address::{self, DaemonAddresses};
 use qsfs_admin::internal::{AGENT_PORT, METAD_PORT, ParseError};
+use qsfs_agent::internal::configured_addresses;
 use qsfs_disk::atomic_file::{self, FileMode};
 use qsfs_disk::spare;
 use qsfs_metad::node::datadir::DataDir;
@@ -100,6 +101,18 @@ pub(super) struct PlannedBackend {
     pub(super) is_added: bool,
 }
 
+/// The address of a metadata node or an agent, as the options of a set-up would give it.
+pub(super) struct PresentAddress {
+    pub(super) listen: IpAddr,
+    pub(super) advertise: String,
+    pub(super) port: u16,
+}
+
+fn host_of(endpoint: &str) -> Option<String> {
+    let (host, _) = endpoint.rsplit_once(':')?;
+    Some(host.trim_matches(['[', ']']).to_owned())
+}
+
 impl Machine {
     /// Returns the machine of a data directory, if it has one, with the present settings of its services.
     pub fn load(data: &Path) -> anyhow::Result<Option<Self>> {
@@ -153,18 +166,40 @@ impl Machine {
     pub(super) fn around_metad(self) -> anyhow::Result<Self> {
         let (node, ..) = DataDir::read(&self.metad_dir())?;
         let listen: Option<SocketAddr> = node.listen.parse().ok();
-        let host = node.advertise.rsplit_once(':').map(|(host, _)| host);
         Ok(Self {
             has_metad: true,
             name: node.name.to_string(),
             location: Some(node.location),
             listen: listen.map(|listen| listen.ip()),
-            advertise: host.map(|host| host.trim_matches(['[', ']']).to_owned()),
+            advertise: host_of(&node.advertise),
             port: listen
                 .map(|listen| listen.port())
                 .filter(|port| *port != METAD_PORT),
             ..self
         })
+    }
+
+    /// Returns the addresses that the metadata node and the agent have now, in this order. They own these addresses,
+    /// which the commands `set-address` change.
+    pub(super) fn present_addresses(&self) -> Vec<PresentAddress> {
+        let of_metad = DataDir::read(&self.metad_dir())
+            .ok()
+            .and_then(|(node, ..)| {
+                let listen: SocketAddr = node.listen.parse().ok()?;
+                Some(PresentAddress {
+                    listen: listen.ip(),
+                    advertise: host_of(&node.advertise)?,
+                    port: listen.port(),
+                })
+            });
+        let of_agent = configured_addresses(&self.agent_dir()).and_then(|(listen, endpoint)| {
+            Some(PresentAddress {
+                listen: listen.ip(),
+                advertise: host_of(&endpoint)?,
+                port: listen.port().checked_sub(AGENT_PORT - METAD_PORT)?,
+            })
+        });
+        of_metad.into_iter().chain(of_agent).collect()
     }
 
     pub(super) fn save(&self) -> anyhow::Result<()> {

@@ -4,6 +4,8 @@
 //! third location, or later with `--voter`. A machine without disks is a client. Any machine with a kit mounts
 //! its volume.
 
+mod certificate;
+
 use super::file::Machine;
 use super::request::{JoinRequest, choose_address};
 use super::setup::Setup;
@@ -18,18 +20,27 @@ use qsfs_admin::cluster_file;
 use qsfs_admin::internal::ClusterChoice;
 use qsfs_metad::JoinOptions;
 use qsfs_proto::ErrorKind;
-use qsfs_proto::api::{MetadError, Role};
+use qsfs_proto::api::Role;
 use qsfs_proto::context::Context;
 use qsfs_proto::internal::preview;
 use qsfs_proto::token::JoinToken;
 use qsfs_volume::kit::RecoveryKit;
-use qsfs_zstor::id::ClientId;
-use qsfs_zstor::random::os_rng;
 use std::path::Path;
 use std::time::Duration;
 
 /// A container repeats its command at every start, and must also start without the cluster.
 const FOREGROUND_WAIT: Duration = Duration::from_secs(3);
+
+/// What the steps need from the decision.
+struct JoinPlan {
+    token: Option<JoinToken>,
+    /// The kit to continue with.
+    kit: Option<RecoveryKit>,
+    /// The kit that the command names.
+    given_kit: Option<RecoveryKit>,
+    /// Whether the steps must ask the cluster again which certificate the machine shall use.
+    is_certificate_open: bool,
+}
 
 /// Adds this machine to a cluster. Without systemd, it then runs the processes until a signal comes.
 pub async fn join(
@@ -38,24 +49,20 @@ pub async fn join(
     frontend: &'static dyn Frontend,
 ) -> anyhow::Result<()> {
     let mut setup = Setup::open(&request.machine, false, cluster, frontend).await?;
-    let (token, kit) = match decide(&mut setup, &request).await {
+    let plan = match decide(&mut setup, &request).await {
         Ok(decided) => decided,
         Err(refusal) => return setup.run_unchanged(refusal).await,
     };
-    let steps =
-        async |setup: &mut Setup| take_steps(setup, &request, token.as_ref(), kit.as_ref()).await;
+    let steps = async |setup: &mut Setup| take_steps(setup, &request, &plan).await;
     setup
-        .run(async |setup| setup.take_steps(kit.as_ref(), steps).await)
+        .run(async |setup| setup.take_steps(plan.kit.as_ref(), steps).await)
         .await
 }
 
-/// Decides what the machine becomes. Returns the token, and the kit to continue with.
-async fn decide(
-    setup: &mut Setup,
-    request: &JoinRequest,
-) -> anyhow::Result<(Option<JoinToken>, Option<RecoveryKit>)> {
+/// Decides what the machine becomes.
+async fn decide(setup: &mut Setup, request: &JoinRequest) -> anyhow::Result<JoinPlan> {
     let token = read_token(setup, request)?;
-    let wait = request.machine.is_foreground.then_some(FOREGROUND_WAIT);
+    let wait = setup.must_keep_running().then_some(FOREGROUND_WAIT);
     if let Some(token) = token.as_ref().filter(|_| request.voter) {
         check_node_is_member(setup, token, wait).await?;
     }
@@ -104,21 +111,36 @@ async fn decide(
     let awaits_policy = &mut setup.machine.volume_mut().awaits_policy;
     *awaits_policy =
         (*awaits_policy || gets_disks) && kit.is_some() && may_write && !request.keep_policy;
-    if let Some(kit) = given.as_ref().filter(|_| request.kit.is_some()) {
-        replace_refused_certificate(setup, kit, wait).await?;
+    let given_kit = given.filter(|_| request.kit.is_some());
+    let is_open = !certificate::update(setup, (given_kit.as_ref(), kit.as_ref()), wait).await?;
+    let is_certificate_open = is_open && setup.must_keep_running();
+    if is_certificate_open {
+        setup.machine.begin_change();
+    } else if is_open {
+        frontend.notice(&format!(
+            "warning: {}; repeat this command when the cluster answers",
+            certificate::UNANSWERED
+        ));
     }
-    if let Some(kit) = &kit {
-        replace_read_only_certificate(setup, kit, wait).await?;
-    }
-    Ok((token, kit))
+    Ok(JoinPlan {
+        token,
+        kit,
+        given_kit,
+        is_certificate_open,
+    })
 }
 
 async fn take_steps(
     setup: &mut Setup,
     request: &JoinRequest,
-    token: Option<&JoinToken>,
-    kit: Option<&RecoveryKit>,
+    plan: &JoinPlan,
 ) -> anyhow::Result<()> {
+    let token = plan.token.as_ref();
+    let kit = plan.kit.as_ref();
+    if plan.is_certificate_open {
+        let is_decided = certificate::update(setup, (plan.given_kit.as_ref(), kit), None).await?;
+        ensure!(is_decided, certificate::UNANSWERED);
+    }
     let in_role = |role| token.map(|token| token.for_role(role));
     let needed_token = || token.context("repeat the command with its token");
     if setup.must_keep_running() && !setup.machine.is_node() {
@@ -135,8 +157,9 @@ async fn take_steps(
     if request.voter && machine.is_set_up() && machine.is_node() && !has_node {
         add_metad(setup, request, needed_token()?, kit).await?;
     }
+    let gets_node = setup.machine.has_metad && !setup.machine.metad_exists();
     if setup.machine.has_metad {
-        if !setup.machine.metad_exists() {
+        if gets_node {
             join_metad(setup, needed_token()?).await?;
         }
         setup.start_metad().await?;
@@ -147,11 +170,7 @@ async fn take_steps(
     let token_of_agent = in_role(Role::Agent).map(|token| token.to_string());
     if let Err(error) = setup.start_agent(token_of_agent).await {
         if setup.machine.has_metad && !setup.saved.is_set_up() {
-            setup.frontend.notice(&format!(
-                "the cluster counts on the metadata node of this machine now. Repeat this command, or run \
-                 `qsfs --local-admin metad remove {} --apply` on another machine with a metadata node",
-                setup.machine.name
-            ));
+            setup.give_up_join(gets_node).await;
         }
         return Err(error);
     }
@@ -277,87 +296,6 @@ fn follow_new_place(Setup { machine, saved, .. }: &mut Setup) {
     {
         machine.change_mode(mode);
     }
-}
-
-/// Returns the refusal, if the cluster does not accept this certificate. `wait` shortens the client's own deadline.
-async fn refusal_of(
-    setup: &Setup,
-    context: &Context,
-    kit: &RecoveryKit,
-    wait: Option<Duration>,
-) -> Option<MetadError> {
-    let client = setup
-        .cluster
-        .apply_to(context.clone())
-        .client(ClientId::random(&mut os_rng()))
-        .ok()?;
-    let request = client.volume_by_id(kit.volume_id);
-    let answer = match wait {
-        Some(wait) => tokio::time::timeout(wait, request).await.ok()?,
-        None => request.await,
-    };
-    answer
-        .err()
-        .filter(|error| error.kind() == ErrorKind::AccessDenied)
-}
-
-/// Gives a client whose certificate is fenced, or of a former authority, that of the kit.
-async fn replace_refused_certificate(
-    setup: &mut Setup,
-    kit: &RecoveryKit,
-    wait: Option<Duration>,
-) -> anyhow::Result<()> {
-    let file = setup.cluster_file()?;
-    let Some(present) = Context::load(&file)
-        .ok()
-        .filter(|_| !setup.machine.is_node())
-    else {
-        return Ok(());
-    };
-    if !kit.identity.has_newer_authority_than(present.identity())
-        && refusal_of(setup, &present, kit, wait).await.is_none()
-    {
-        return Ok(());
-    }
-    take_certificate(setup, &present, kit, wait).await
-}
-
-/// Gives a machine that has joined as a reader the certificate of the kit, once its mount shall write.
-async fn replace_read_only_certificate(
-    setup: &mut Setup,
-    kit: &RecoveryKit,
-    wait: Option<Duration>,
-) -> anyhow::Result<()> {
-    let writes = setup.machine.volume().mount_as != Some(MountMode::Reader);
-    match Context::load(&setup.cluster_file()?) {
-        Ok(present) if writes && present.identity().peer().is_read_only() => {
-            take_certificate(setup, &present, kit, wait).await
-        }
-        _ => Ok(()),
-    }
-}
-
-async fn take_certificate(
-    setup: &mut Setup,
-    present: &Context,
-    kit: &RecoveryKit,
-    wait: Option<Duration>,
-) -> anyhow::Result<()> {
-    let mut endpoints = present.endpoints().to_vec();
-    // A cluster that was recovered from a mirror has a new authority, and may have other addresses.
-    if kit.identity.has_newer_authority_than(present.identity()) {
-        endpoints.retain(|address| !kit.endpoints.contains(address));
-        endpoints.splice(0..0, kit.endpoints.iter().cloned());
-    }
-    let new = Context::new(endpoints, kit.identity.clone(), None);
-    if let Some(refusal) = refusal_of(setup, &new, kit, wait).await {
-        return Err(refusal)
-            .context("the kit is refused; an admin writes a new one with `qsfs key export-kit`");
-    }
-    new.save(&setup.cluster_file()?)?;
-    setup.has_new_certificate = true;
-    setup.restart_mount();
-    Ok(())
 }
 
 fn read_token(setup: &Setup, request: &JoinRequest) -> anyhow::Result<Option<JoinToken>> {

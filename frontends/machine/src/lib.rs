@@ -23,6 +23,7 @@ pub mod internal;
 mod join;
 mod kits;
 mod mount_list;
+mod mount_point;
 mod options;
 mod questions;
 mod quiet_disks;

@@ -113,12 +113,29 @@ pub fn parse_host(text: &str) -> Result<String, ParseError> {
 }
 
 impl MachineRequest {
+    /// Takes over the given parts of an address to which the metadata node or the agent has moved. The saved ones stay
+    /// valid until then, because a container repeats its command.
+    fn follow_moved_address(&self, machine: &mut Machine) {
+        for present in machine.present_addresses() {
+            if self.advertise.as_ref() == Some(&present.advertise) {
+                machine.advertise.clone_from(&self.advertise);
+            }
+            if self.listen == Some(present.listen) {
+                machine.listen = self.listen;
+            }
+            if self.port == Some(present.port) {
+                machine.port = self.port;
+            }
+        }
+    }
+
     /// Sets the name, the location and the disks. A terminal is asked for what is missing.
     pub(super) fn apply_place(
         &self,
         machine: &mut Machine,
         frontend: &dyn Frontend,
     ) -> anyhow::Result<()> {
+        self.follow_moved_address(machine);
         let given = Machine {
             name: self
                 .name
@@ -130,13 +147,15 @@ impl MachineRequest {
             port: self.port.or(machine.port),
             ..machine.clone()
         };
+        let present = machine.present_addresses().into_iter().next();
+        let present = present.map(|present| present.advertise);
         if given != *machine && machine.is_node() {
             bail!(
                 "this machine has joined its cluster as {} at {}, with the address {}; repeat the command with those \
                  values. `qsfs metad set-address` and `qsfs agent set-address` change an address",
                 machine.name,
                 machine.location()?,
-                machine.advertise.as_deref().unwrap_or_default()
+                present.or(machine.advertise.clone()).unwrap_or_default()
             );
         }
         *machine = given;
@@ -152,6 +171,12 @@ impl MachineRequest {
             self.quiet.check()?;
         }
         disks::plan(machine, &disks, frontend)?;
+        // A role that this command adds must not get an address that the machine has left.
+        let gets_role = (machine.has_metad && !machine.metad_exists())
+            || (!machine.backends.is_empty() && !machine.agent_exists());
+        if gets_role && self.advertise.is_none() && present.is_some() {
+            machine.advertise = present;
+        }
         ensure!(
             !self.quiet.is_given() || !machine.backends.is_empty(),
             "--tails and --maintenance-at concern the data disks of this machine, and it has none; give --disk DIR"
@@ -190,17 +215,23 @@ impl MachineRequest {
             systemd::read_settings(machine)?;
         }
         self.apply_gateway(machine, frontend)?;
+        let present = machine.volume().mount.clone();
         if let Some(dir) = &self.mount {
             machine.volume_mut().mount = Some(std::path::absolute(dir)?);
         } else if self.no_mount {
             machine.volume_mut().mount = None;
         } else if machine.volume().mount.is_none() && (is_undecided || self.mount_as.is_some()) {
+            let former = machine.volume().former_mount.clone();
+            let dir = former.unwrap_or_else(|| Path::new("/mnt").join(volume.as_str()));
             match self.has_fuse {
-                true => machine.volume_mut().mount = Some(Path::new("/mnt").join(volume.as_str())),
+                true => machine.volume_mut().mount = Some(dir),
                 false => frontend.notice(
                     "the volume is not mounted here, because this machine has no /dev/fuse",
                 ),
             }
+        }
+        if present.is_some() && present != machine.volume().mount {
+            machine.volume_mut().former_mount = present;
         }
         let usual = match machine.has_metad {
             _ if !may_write => MountMode::Reader,

@@ -6,6 +6,7 @@ mod policy;
 mod summary;
 mod volume;
 mod webhook;
+mod withdrawal;
 
 use super::disks::{self, DiskArgument};
 use super::file::{Machine, PlannedBackend};
@@ -193,6 +194,7 @@ impl Setup {
         if has_work {
             steps(self).await?;
             self.follow_other_names().await;
+            self.release_former_mount_point();
             self.machine.volume_mut().outdated.clear();
             self.machine.is_complete = true;
             self.machine.was_complete = false;
@@ -241,6 +243,25 @@ impl Setup {
                 user.become_user()
             }
             _ => Ok(()),
+        }
+    }
+
+    /// Lets the owner use or remove the directory that the mount has left.
+    fn release_former_mount_point(&mut self) {
+        let machine = &self.machine;
+        let is_used = |dir: &Path| machine.volumes().any(|one| one.mount_point() == Some(dir));
+        let former = machine.volume().former_mount.as_deref();
+        if let Some(dir) = former.filter(|dir| !is_used(dir))
+            && let Err(error) = crate::mount_point::unseal(dir)
+        {
+            self.frontend.notice(&format!(
+                "the former mount point {} stays immutable ({error}); `chattr -i` changes that",
+                dir.display()
+            ));
+        }
+        let volume = self.machine.volume_mut();
+        if volume.mount.is_some() {
+            volume.former_mount = None;
         }
     }
 

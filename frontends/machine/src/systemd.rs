@@ -189,6 +189,13 @@ pub(super) fn write_settings(
     }
 }
 
+/// Returns a lookup of the variables that the service of the metadata node gets at its next start, if this process can
+/// read their file.
+pub fn metad_variables() -> Option<impl Fn(&str) -> Option<String>> {
+    let file = EnvironmentFile::load(&settings_path(METAD_UNIT)).ok()??;
+    Some(move |name: &str| file.get(name))
+}
+
 /// Empties the variables that would replace the saved destination of notifications. Returns whether any was set.
 pub(super) fn clear_notify_variables() -> anyhow::Result<bool> {
     let path = settings_path(METAD_UNIT);

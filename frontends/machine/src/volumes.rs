@@ -42,6 +42,8 @@ pub struct MachineVolume {
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(super) awaits_policy: bool,
     pub(super) mount: Option<PathBuf>,
+    /// The mount point that the machine has given up last. Without a mount, it is the place of the next one.
+    pub(super) former_mount: Option<PathBuf>,
     pub(super) mount_as: Option<MountMode>,
     /// All options of the mount. If there is no such list, they follow from `mount_as`.
     pub(super) mount_options: Option<ServiceOptions>,

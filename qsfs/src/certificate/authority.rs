@@ -123,7 +123,7 @@ impl LocalCertificate {
         Ok(())
     }
 
-    /// Asks for a restart if the cluster file has got other rights, because running mounts do not take those over.
+    /// Announces a restart if the cluster file has got other rights, because a running session cannot take those over.
     fn print_restart(&self) -> anyhow::Result<()> {
         if self.identity.role() != Role::Client
             || Context::load(&self.path)?.identity().peer() == self.identity.peer()
@@ -131,8 +131,8 @@ impl LocalCertificate {
             return Ok(());
         }
         print(
-            "its new certificate is of another kind, so running mounts cannot change over; restart them, as with \
-             `systemctl restart 'qsfs-mount@*'`\n",
+            "its new certificate is of another kind, so its volumes must be mounted again. The mounts of services and \
+             containers do that by themselves; restart any other mount, and the programs that have files open\n",
         )
     }
 

@@ -193,7 +193,7 @@ impl Machines {
             &self.token("client --volume photos"),
             "--cluster ~/friend.toml",
         );
-        assert_has(&followed.ok().stdout, &["systemctl restart"]);
+        assert_has(&followed.ok().stdout, &["must be mounted again"]);
         self.cluster.wait_for(2, 2);
         self.follow(&tokens[1], second).ok();
         self.admin(

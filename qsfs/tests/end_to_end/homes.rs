@@ -2,6 +2,7 @@
 //! sockets or real disks; all others are scripted lives of `qsfs_household`. `packaging/test/homes` adds services, a
 //! container and slow links.
 
+mod admission;
 mod album;
 mod filesystems;
 mod household;

@@ -202,3 +202,21 @@ fn a_machine_keeps_its_location_once_the_cluster_may_know_it() {
         .apply_place(&mut machine, &frontend)
         .unwrap();
 }
+
+/// After `--no-mount`, the next mount was at `/mnt/files`.
+#[test]
+fn a_mount_returns_to_the_place_that_it_had() {
+    let mut machine = server();
+    let own = MachineRequest {
+        mount: Some("/srv/files".into()),
+        ..request(None, false)
+    };
+    let none = MachineRequest {
+        no_mount: true,
+        ..request(None, false)
+    };
+    for request in [&own, &none, &none, &request(Some(Reader), false)] {
+        apply(&mut machine, request);
+    }
+    assert_eq!(machine.volume().mount, own.mount);
+}

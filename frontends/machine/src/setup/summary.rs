@@ -15,7 +15,7 @@ use std::path::Path;
 use std::time::Duration;
 
 /// Lifetime of the token for the next machine, which may be at another home.
-const NEXT_TOKEN_TTL: Duration = Duration::from_secs(24 * 3_600);
+pub(super) const NEXT_TOKEN_TTL: Duration = Duration::from_secs(24 * 3_600);
 /// Time for the cluster to say which disks are retired.
 const DISKS_WAIT: Duration = Duration::from_secs(3);
 
