@@ -2,6 +2,7 @@
 
 pub(crate) mod backup;
 mod members;
+mod notify_test;
 mod set_address;
 mod watch;
 
@@ -303,7 +304,9 @@ pub(crate) async fn run(command: MetadCommand, cluster: &ClusterChoice) -> anyho
             notify::adopt(&data, &notify)?;
             serve(data, listener, http, cluster).await
         }
-        MetadCommand::NotifyTest { data, notify } => notify::send_test(&data, &notify, print).await,
+        MetadCommand::NotifyTest { data, notify } => {
+            notify_test::run(&data, &notify, cluster).await
+        }
         MetadCommand::Backup(command) => backup::run(command, cluster).await,
         MetadCommand::Members(command) => members::run(&command, cluster).await,
         MetadCommand::Watch(arguments) => watch::run(&cluster.connect()?, &arguments).await,

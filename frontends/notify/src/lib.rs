@@ -15,6 +15,7 @@ mod destination;
 pub mod internal;
 mod message;
 mod news;
+mod node_environment;
 mod outbox;
 mod refusal;
 mod sandbox;

@@ -87,6 +87,17 @@ impl NotifyArguments {
         EVERY_VARIABLE,
     ];
 
+    /// Returns the options that a process would get from these variables.
+    pub(crate) fn of_variables(variable: &dyn Fn(&str) -> Option<String>) -> Self {
+        Self {
+            notify: variable(URL_VARIABLE),
+            notify_file: None,
+            notify_command: variable(COMMAND_VARIABLE).map(OsString::from),
+            notify_after: variable(AFTER_VARIABLE),
+            notify_every: variable(EVERY_VARIABLE),
+        }
+    }
+
     /// Checks the options. Empty ones count as not given.
     pub fn check(&self) -> anyhow::Result<NotifyChange> {
         match self.check_each() {
@@ -257,6 +268,29 @@ impl NotifyChange {
         !self.sets_destination && self.given.after_ms.is_none() && self.given.every_ms.is_none()
     }
 
+    /// Whether a webhook or a command was given, or `off`.
+    pub const fn sets_destination(&self) -> bool {
+        self.sets_destination
+    }
+
+    fn applied_to(&self, old: &NotifySettings) -> NotifySettings {
+        let with_destination = if self.sets_destination {
+            &self.given
+        } else {
+            old
+        };
+        NotifySettings {
+            after_ms: self.given.after_ms.or(old.after_ms),
+            every_ms: self.given.every_ms.or(old.every_ms),
+            ..with_destination.clone()
+        }
+    }
+
+    /// Whether a node has saved other values than these options.
+    pub(crate) fn would_change(&self, data: &Path) -> bool {
+        NotifySettings::read(data).is_ok_and(|old| self.applied_to(&old) != old)
+    }
+
     /// Saves the options in the data directory of a node.
     pub fn save(&self, data: &Path) -> anyhow::Result<()> {
         if self.is_empty() {
@@ -266,16 +300,7 @@ impl NotifyChange {
             true => NotifySettings::read(data).unwrap_or_default(),
             false => NotifySettings::load(data)?,
         };
-        let new = NotifySettings {
-            after_ms: self.given.after_ms.or(old.after_ms),
-            every_ms: self.given.every_ms.or(old.every_ms),
-            ..if self.sets_destination {
-                &self.given
-            } else {
-                &old
-            }
-            .clone()
-        };
+        let new = self.applied_to(&old);
         // The service gives its options at every start, also when the disk is full.
         if NotifySettings::load(data).is_ok_and(|old| old == new) {
             return Ok(());

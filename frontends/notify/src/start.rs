@@ -4,7 +4,7 @@ use crate::destination::{CommandOutput, Destination};
 use crate::message::Notice;
 use crate::settings::{NotifyArguments, NotifySettings};
 use crate::watcher::Watcher;
-use crate::{refusal, sandbox};
+use crate::{node_environment, refusal, sandbox};
 use anyhow::Context as _;
 use qsfs_metad_storage::internal::datadir::DataDir;
 use qsfs_proto::clock::now_ms;
@@ -32,6 +32,7 @@ pub fn start(data: &Path) {
     let Ok((node, _, authority)) = DataDir::read(data) else {
         return;
     };
+    node_environment::note(data);
     match NotifySettings::load(data)
         .and_then(|settings| Ok(settings.destination()?.map(|to| (to, settings))))
     {

@@ -7,6 +7,7 @@ use parking_lot::Mutex;
 use qsfs_jepsen_tests::binary::{COMMAND_DEADLINE, run_within};
 use qsfs_jepsen_tests::dev_cluster::shell;
 use qsfs_jepsen_tests::wait::{holds, wait_for};
+use qsfs_jepsen_tests::wait_for_success;
 use rustls::pki_types::PrivateKeyDer;
 use serde_json::Value;
 use std::io::{self, BufRead as _, BufReader, Read, Write};
@@ -214,7 +215,7 @@ fn a_follower_runs_its_command_and_a_restart_repeats_nothing() {
 
 #[test]
 fn a_test_message_needs_a_trusted_certificate_and_follows_no_redirection() {
-    let daemons = daemons();
+    let mut daemons = daemons();
     let certificate = |file: &str| {
         // As from `openssl req -x509`, the certificate calls itself an authority.
         let mut parameters =
@@ -241,23 +242,21 @@ fn a_test_message_needs_a_trusted_certificate_and_follows_no_redirection() {
         );
     let hook = Hook::open(Some(config.expect("a server").into()));
     std::fs::write(daemons.path("url"), format!("{}\r\n", hook.url)).expect("a file");
-    let test = |roots: &str| {
-        let mut command = daemons.binary().command();
-        command.args([
-            "metad",
-            "notify-test",
-            "--data",
-            &daemons.path("none"),
-            "--notify-file",
-            &daemons.path("url"),
-        ]);
-        let output = run_within(
-            command.env("SSL_CERT_FILE", daemons.path(roots)),
-            COMMAND_DEADLINE,
-        );
+    let binary = daemons.binary().clone();
+    let base = daemons.base().to_owned();
+    let test_node = |data: &str, roots: &str| {
+        let mut command = binary.command();
+        command
+            .args(["metad", "notify-test", "--data"])
+            .arg(base.join(data))
+            .arg("--notify-file")
+            .arg(base.join("url"))
+            .env("SSL_CERT_FILE", base.join(roots));
+        let output = run_within(&mut command, COMMAND_DEADLINE);
         assert!(!format!("{output:?}").contains("s3cret"), "{output:?}");
         output
     };
+    let test = |roots: &str| test_node("none", roots);
     test("other.pem").fails_naming(&["does not trust its certificate", "SSL_CERT_FILE"]);
     test("own.pem").ok();
     hook.status.store(307, Ordering::Relaxed);
@@ -265,6 +264,21 @@ fn a_test_message_needs_a_trusted_certificate_and_follows_no_redirection() {
     hook.status.store(429, Ordering::Relaxed);
     test("own.pem").fails_naming(&["429", "a pause of 2 s"]);
     assert_eq!(hook.received("test", "test").len(), 1);
+
+    // The certificates of the shell counted, although the node trusts others.
+    hook.status.store(200, Ordering::Relaxed);
+    daemons.bootstrap("m1", &[]);
+    daemons.stop("m1");
+    test_node("m1", "own.pem").fails_naming(&["SSL_CERT_FILE"]);
+    let mut serve = binary.command();
+    serve
+        .args(["metad", "serve", "--metrics=off", "--web=off", "--data"])
+        .arg(base.join("m1"))
+        .env("SSL_CERT_FILE", base.join("own.pem"));
+    let mut node = serve.spawn().expect("a node");
+    wait_for_success("the trust of the node", || test_node("m1", "other.pem"));
+    node.kill().expect("it runs");
+    node.wait().expect("it ends");
 }
 
 /// A URL without its scheme stopped the only voter, and `notify-test` then sent to the former one.
