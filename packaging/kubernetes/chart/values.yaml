@@ -1,4 +1,4 @@
-# docs/guide/kubernetes.md lists the values that cannot be changed after the installation.
+# docs/reference/kubernetes.md lists the values that cannot be changed after the installation.
 
 # Built from packaging/Containerfile. The default can never be pulled from a public registry.
 image: localhost/qsfs:0.11.0
