@@ -284,7 +284,7 @@ impl Machines {
             admin.cluster(),
             fingerprint,
             self.cluster.metads[..1].to_vec(),
-            &mut os_rng(),
+            &mut <rand_09::rngs::StdRng as rand_09::SeedableRng>::seed_from_u64(1),
         )
         .unwrap()
     }
