@@ -193,7 +193,7 @@ impl Machines {
             &self.token("client --volume photos"),
             "--cluster ~/friend.toml",
         );
-        assert_has(&followed.ok().stdout, &["systemctl restart"]);
+        assert_has(&followed.ok().stdout, &["must be mounted again"]);
         self.cluster.wait_for(2, 2);
         self.follow(&tokens[1], second).ok();
         self.admin(
@@ -284,7 +284,7 @@ impl Machines {
             admin.cluster(),
             fingerprint,
             self.cluster.metads[..1].to_vec(),
-            &mut os_rng(),
+            &mut <rand_09::rngs::StdRng as rand_09::SeedableRng>::seed_from_u64(1),
         )
         .unwrap()
     }
