@@ -14,7 +14,8 @@ use qsfs_zstor::random::os_rng;
 use std::time::Duration;
 
 /// What is missing while the question is open.
-pub(super) const UNANSWERED: &str = "the cluster has not said whether this machine can use the certificate of the kit instead of its own";
+pub(super) const UNANSWERED: &str = "the cluster has not said whether this machine can use the certificate of \
+    the kit instead of its own";
 
 /// What the cluster says to a certificate.
 enum Admission {

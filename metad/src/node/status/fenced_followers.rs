@@ -60,8 +60,8 @@ impl FencedFollowers {
             let volume = name_of(follower)?;
             let text = format!(
                 "follower {} of volume {volume} uses the fenced certificate {}, so it gets no newer changes. If that \
-                 machine is yours, follow \"Admit a machine again\" in the manual. Otherwise this finding ends within a \
-                 day",
+                 machine is yours, follow \"Admit a machine again\" in the manual. Otherwise this finding ends \
+                 within a day",
                 follower.holder, report.name
             );
             let kind = FindingKind::FollowerBehind;
