@@ -229,6 +229,26 @@ fn upload_lines(volume: &VolumeStatus) -> String {
     text
 }
 
+fn drill_lines(volume: &VolumeStatus) -> String {
+    let mut text = String::new();
+    if let Some(last) = volume
+        .drills
+        .as_ref()
+        .and_then(|drills| drills.last.as_ref())
+    {
+        let _ = write!(
+            text,
+            "\n  drill {}: {}",
+            units::since(last.ended_ms),
+            crate::drill::describe(last)
+        );
+    }
+    if let Some(due_ms) = volume.drills.as_ref().and_then(|drills| drills.due_ms()) {
+        let _ = write!(text, "\n  next drill: {}", units::date(due_ms));
+    }
+    text
+}
+
 fn volume_lines(volume: &VolumeStatus) -> String {
     let mut text = format!(
         "volume {}: policy {}, {} in {} datafiles, head {}, epoch {}, writer {}",
@@ -303,21 +323,7 @@ fn volume_lines(volume: &VolumeStatus) -> String {
     for line in mounts.chain(shared::lock_waits(volume).map(shared::lock_wait)) {
         let _ = write!(text, "\n  {}", printable(&line));
     }
-    if let Some(last) = volume
-        .drills
-        .as_ref()
-        .and_then(|drills| drills.last.as_ref())
-    {
-        let _ = write!(
-            text,
-            "\n  drill {}: {}",
-            units::since(last.ended_ms),
-            crate::drill::describe(last)
-        );
-    }
-    if let Some(due_ms) = volume.drills.as_ref().and_then(|drills| drills.due_ms()) {
-        let _ = write!(text, "\n  next drill: {}", units::date(due_ms));
-    }
+    text.push_str(&drill_lines(volume));
     if volume.kit_recovers_cluster {
         text.push_str("\n  its kit can recover the cluster from the disks");
     }

@@ -178,11 +178,8 @@ fn readers_learn_no_secret_and_no_ended_access_comes_back() {
         gateway = GatewayProcess::start(&cluster, "gateway", &[]);
         assert_eq!(accesses(&gateway), [ended[0], [false; 3]], "{command}");
         // What was made private through S3 cannot even be confirmed.
-        confirm(
-            &cluster,
-            &gateway,
-            "--bucket public,by-acl,by-policy --apply",
-        );
+        let buckets = "--bucket public,by-acl,by-policy --apply";
+        confirm(&cluster, &gateway, buckets);
         assert_eq!(accesses(&gateway), ended, "{command}");
         for object in ["by-object/object", "by-put/a"] {
             assert!(!is_public(&gateway, object), "{command}: {object}");

@@ -125,6 +125,39 @@ fn a_disk_seeds_a_bucket(cluster: &DevCluster, client: &S3Client) {
     );
 }
 
+fn a_copier_sends_only_changes(cluster: &DevCluster, proxy: &FaultyProxy, target: &str) {
+    // The log tells when a copier has found the mirror current.
+    let line = format!("--log-level qsfs_mirror=debug mirror dev {target} --follow --every 200ms");
+    let copier = Background::qsfs(cluster, "copier", &line);
+    let wait_rounds = |count: usize| {
+        let rounds = || copier.log().matches("the mirror is current").count();
+        let before = rounds();
+        wait_for("idle rounds", || {
+            holds(rounds() >= before + count, copier.log())
+        });
+    };
+    wait_rounds(1);
+    show("the start of a copier", &proxy.take_traffic());
+    wait_rounds(24);
+    assert_eq!(
+        proxy.take_traffic().requests,
+        [""; 0],
+        "the hourly rounds of an idle day"
+    );
+    shell(cluster.base(), "echo small > mnt/note");
+    cluster.sync();
+    wait_report(cluster, "a second state", |report, head| {
+        report.head == head
+    });
+    wait_rounds(1);
+    let change = proxy.take_traffic();
+    show("a small change", &change);
+    assert!(
+        change.requests.len() <= 16 && change.uploaded_bytes < 8_000,
+        "{change:?}"
+    );
+}
+
 #[test]
 fn a_bucket_costs_what_has_changed_and_survives_a_faulty_network() {
     let Some(cluster) = patient_cluster(&format!("{SMALL} --datafile-size 1MiB")) else {
@@ -175,37 +208,7 @@ fn a_bucket_costs_what_has_changed_and_survives_a_faulty_network() {
         "{first:?}"
     );
 
-    // The log tells when a copier has found the mirror current.
-    let line = format!("--log-level qsfs_mirror=debug mirror dev {target} --follow --every 200ms");
-    let copier = Background::qsfs(&cluster, "copier", &line);
-    let wait_rounds = |count: usize| {
-        let rounds = || copier.log().matches("the mirror is current").count();
-        let before = rounds();
-        wait_for("idle rounds", || {
-            holds(rounds() >= before + count, copier.log())
-        });
-    };
-    wait_rounds(1);
-    show("the start of a copier", &proxy.take_traffic());
-    wait_rounds(24);
-    assert_eq!(
-        proxy.take_traffic().requests,
-        [""; 0],
-        "the hourly rounds of an idle day"
-    );
-    run("echo small > mnt/note");
-    cluster.sync();
-    wait_report(&cluster, "a second state", |report, head| {
-        report.head == head
-    });
-    wait_rounds(1);
-    let change = proxy.take_traffic();
-    show("a small change", &change);
-    assert!(
-        change.requests.len() <= 16 && change.uploaded_bytes < 8_000,
-        "{change:?}"
-    );
-    drop(copier);
+    a_copier_sends_only_changes(&cluster, &proxy, &target);
 
     let from = format!("{KIT} --from {target}");
     cluster.run(&format!("extract {from} --to ~/one 7")).ok();
