@@ -24,7 +24,7 @@ impl FileSystem {
                 "sharing the bytes of a file that is not stored in the volume",
             ));
         }
-        if self.check_whole(from).is_err() {
+        if let Err(FsError::Owned(_)) = self.check_whole(from) {
             return Err(FsError::NotSupported(
                 "sharing the bytes of an incomplete file",
             ));
