@@ -289,6 +289,7 @@ fn nobody_reads_a_part_as_the_whole_and_complete_files_stay_readable() {
         "chmod -R g+w tree || true; touch tree/large; mv tree/large tree/moved; mv tree/moved tree/large",
     );
     laptop.signal(Signal::SIGCONT);
+    limit_upload(&cluster, &laptop, "off");
     wait_stranded(&cluster);
     assert_parts_refused(&desk.dir);
     wait_for("the mount to name the part", || {
