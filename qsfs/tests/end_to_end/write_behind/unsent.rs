@@ -302,7 +302,7 @@ fn nobody_reads_a_part_as_the_whole_and_complete_files_stay_readable() {
     assert_has(&checked.stdout, &[lines]);
     let extracted = cluster
         .run("extract --kit ~/dev/volume.kit --from ~/dev --to ~/extracted")
-        .code_is(14);
+        .code_is(3);
     assert_has(
         &(extracted.stdout + &extracted.stderr),
         &["tree/large: incomplete", "tree/below: incomplete"],
