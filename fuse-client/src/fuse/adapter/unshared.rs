@@ -207,6 +207,14 @@ impl MountKind for Unshared {
     fn attr(&self, attributes: &Attributes) -> FileAttr {
         self.filesystem.note_shown(attributes);
         let mut attr = file_attr(&self.filesystem.shown_attributes(*attributes));
+        // With `noopen`, only a read can refuse an incomplete file, and the kernel sends none for an empty one.
+        if self.more_flags.noopen && attr.size == 0 && attributes.kind() == libc::S_IFREG {
+            attr.size = u64::from(
+                self.filesystem
+                    .is_incomplete(attributes.ino)
+                    .unwrap_or(false),
+            );
+        }
         let may_have_data =
             || self.more_flags.writeback || (attr.size > 0 && self.may_be_mapped(attributes.ino));
         if attr.blocks == 0 && attributes.kind() == libc::S_IFREG && may_have_data() {
