@@ -7,6 +7,7 @@ use crate::shared_stranded::{kill, stranded, wait_stranded};
 use nix::sys::signal::Signal;
 use qsfs_jepsen_tests::dev_cluster::shell;
 use qsfs_jepsen_tests::failover::ClientMachine;
+use qsfs_jepsen_tests::s3::GatewayProcess;
 use qsfs_jepsen_tests::wait::holds;
 use qsfs_jepsen_tests::{DevCluster, wait_for};
 use std::fs::{self, File};
@@ -297,6 +298,34 @@ fn nobody_reads_a_part_as_the_whole_and_complete_files_stay_readable() {
         holds(problem.contains("has sent only a part"), problem)
     });
     cluster.run("sync ~/client-1").ok();
+    assert_commands_report_parts(&cluster);
+    shell(cluster.base(), "mkdir usb view");
+    cluster.run("mirror dev ~/usb").ok();
+    cluster
+        .run("mount dev ~/view --kit ~/dev/volume.kit --from ~/usb")
+        .ok();
+    assert_parts_refused(&cluster.base().join("view"));
+    cluster.run("umount ~/view").ok();
+    let mut gateway = GatewayProcess::start(&cluster, "gateway", &[]);
+    let client = gateway.client(&gateway.create_key(&cluster, &["--all-buckets"]));
+    let statuses = ["tree/sent", "tree/large", "tree"].map(|path| client.get(path).status);
+    assert_eq!(statuses, [200, 503, 503]);
+    gateway.stop();
+
+    // Without `open`, the first read fails.
+    drop(laptop);
+    cluster.run("umount ~/client-1").ok();
+    let unshared = ClientMachine::mount(&cluster, 4, &["--takeover", "-o", "noopen"]);
+    assert_parts_refused(&unshared.dir);
+    let repairs = "echo whole > tree/large; touch -a tree/below; ls tree/below; cat tree/large";
+    assert_eq!(shell(&unshared.dir, repairs), "whole\n");
+    shell(
+        &unshared.dir,
+        "if rm -r tree; then false; fi; find tree -type d -exec touch -a {} \\; ; rm -r tree",
+    );
+}
+
+fn assert_commands_report_parts(cluster: &DevCluster) {
     let checked = cluster.run("fsck dev --kit ~/dev/volume.kit").code_is(3);
     let lines = "incomplete: tree\nincomplete: tree/below\nincomplete: tree/large\nchecked";
     assert_has(&checked.stdout, &[lines]);
@@ -310,18 +339,6 @@ fn nobody_reads_a_part_as_the_whole_and_complete_files_stay_readable() {
     assert_eq!(
         shell(cluster.base(), "cd extracted; find tree -type f | sort"),
         "tree/done/file\ntree/large.qsfs-incomplete\ntree/sent\n"
-    );
-
-    // Without `open`, the first read fails.
-    drop(laptop);
-    cluster.run("umount ~/client-1").ok();
-    let unshared = ClientMachine::mount(&cluster, 4, &["--takeover", "-o", "noopen"]);
-    assert_parts_refused(&unshared.dir);
-    let repairs = "echo whole > tree/large; touch -a tree/below; ls tree/below; cat tree/large";
-    assert_eq!(shell(&unshared.dir, repairs), "whole\n");
-    shell(
-        &unshared.dir,
-        "if rm -r tree; then false; fi; find tree -type d -exec touch -a {} \\; ; rm -r tree",
     );
 }
 
