@@ -238,6 +238,8 @@ pub(crate) enum Call {
 /// What the operations behind those of a call are going to fill.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Unsent {
+    /// The position of the newest operation in the queue.
+    pub(crate) end: u64,
     /// The time of the oldest operation in the queue. An inode that has changed later was changed by somebody else.
     pub(crate) since: Time,
     /// All such inodes that the call creates or fills, and the others that the leader has not heard of yet.

@@ -2,7 +2,7 @@
 
 use super::incomplete::set_mark;
 use super::{FileSystem, FsError};
-use crate::namespace::owners::{OwnedTree, QUEUE_SLOT};
+use crate::namespace::owners::{OwnedTree, QUEUE_END_SLOT, QUEUE_HAS_MARKS, QUEUE_SLOT};
 use crate::namespace::{
     Action, ActionGroup, CallId, Ino, MemberRole, MountId, PlanContext, Time, XattrMode,
 };
@@ -203,6 +203,18 @@ impl FileSystem {
             |_| self.writable().map(|()| group),
             |record| self.store.append_journal(record).map_err(FsError::from),
         )
+    }
+
+    /// Notes that the queue of a mount ends at this position, and that all which it fills is marked as incomplete.
+    #[doc(hidden)]
+    pub fn note_queue_end(&self, mount: MountId, end: u64, now: Time) -> Result<(), FsError> {
+        let call = CallId {
+            mount,
+            slot: QUEUE_END_SLOT,
+            number: end,
+        };
+        let result = QUEUE_HAS_MARKS;
+        self.execute(now, |_| Ok(Action::NoteResult { call, result }))
     }
 
     /// Frees the bytes of a file that the owner of its tree has removed or emptied, ahead of the owner's queue.

@@ -132,7 +132,7 @@ impl Namespace {
         Ok(self.position_in(mount, QUEUE_SLOT)?.unwrap_or(0))
     }
 
-    /// Returns the position at which the queue of this mount ended when the mount last sent a part of it, or 0.
+    /// Returns the position at which the queue of this mount ended when the volume last heard of it, or 0.
     #[doc(hidden)]
     pub fn queue_end(&self, mount: MountId) -> Result<u64, NamespaceError> {
         Ok(self.position_in(mount, QUEUE_END_SLOT)?.unwrap_or(0))

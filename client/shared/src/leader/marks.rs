@@ -110,6 +110,10 @@ impl Leader {
             }
             Err(error) => return Err(error),
         }
+        // Operations carry the end themselves. The next process of the owner needs it to notice a lost end.
+        if queued.operations.is_empty() && unsent.end > namespace.queue_end(mount)? {
+            self.filesystem.note_queue_end(mount, unsent.end, now)?;
+        }
         Ok(marks)
     }
 }

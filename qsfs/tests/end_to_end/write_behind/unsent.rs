@@ -214,6 +214,28 @@ fn the_queue_of_a_dead_mount_is_reported_and_exported_and_its_damage_loses_one_f
     );
 }
 
+/// The last write that was left counted as the end of its file, which then passed for complete.
+#[test]
+fn a_file_stays_incomplete_if_a_power_failure_has_cut_the_queue() {
+    let Some((cluster, [desk, mut laptop])) = start([&[], BEHIND]) else {
+        return;
+    };
+    fill_queue(&cluster, &laptop, "tree");
+    // This directory is filled behind the large file, so the volume then knows that the queue was longer.
+    wait_marked(&desk, &["tree/large", "tree/below"]);
+    kill(&cluster, &mut laptop, 2);
+    shell(
+        &laptop.state,
+        "truncate -s 3M write-behind/0000000000000001.queue",
+    );
+    let next = ClientMachine::mount(&cluster, 2, &[&["--shared"], BEHIND].concat());
+    limit_upload(&cluster, &next, "off");
+    cluster.run("sync ~/client-2").ok();
+    assert!(fs::metadata(desk.dir.join("tree/large")).unwrap().len() > 2 << 20);
+    assert_eq!(read_whole(&desk.dir.join("tree/large")), Some(libc::EBUSY));
+    assert_eq!(shell(&desk.dir, "cat tree/sent"), "sent\n");
+}
+
 /// `--takeover` failed for ever, and the removed file kept its space.
 #[test]
 fn a_lost_owner_blocks_nothing_and_keeps_no_space() {

@@ -26,8 +26,8 @@ use tokio::time::sleep;
 const MARK_DELAY: Duration = Duration::from_millis(200);
 
 /// Returns the inodes that the operations after `sent` fill, as far as they are news: those that `queued` touches, and
-/// those of the operations after `known`. Blocking.
-fn unsent(queue: &Queue, queued: &QueuedOperations, known: u64) -> Unsent {
+/// those of the operations after `known`. The queue has reached `end` before this call. Blocking.
+fn unsent(queue: &Queue, queued: &QueuedOperations, (known, end): (u64, u64)) -> Unsent {
     let sent = (queued.operations.last()).map_or(queued.after, |last| last.position);
     let actions = queued.operations.iter().flat_map(|one| &one.actions);
     let touched = actions.flat_map(|action| [filled_by(action), created_by(action)]);
@@ -43,6 +43,7 @@ fn unsent(queue: &Queue, queued: &QueuedOperations, known: u64) -> Unsent {
         }
     }
     Unsent {
+        end,
         since: queue.oldest_time().unwrap_or_default(),
         inodes: Vec::from_iter(inodes),
     }
@@ -126,7 +127,7 @@ impl SharedMount {
         );
         match queue {
             Some(queue) if knows_marks => {
-                let unsent = unsent(&queue, &queued, known);
+                let unsent = unsent(&queue, &queued, (known, end));
                 Call::QueuedWithMarks(queued, unsent)
             }
             Some(queue) => {
@@ -211,23 +212,15 @@ impl SharedMount {
             data: WriteData::Inline(Bytes::new()),
             skipped_parts: 0,
         };
-        let (end, replica) = (queue.end(), self.view().await?.filesystem);
-        let unsent = blocking(move || {
-            let mut unsent = unsent(&queue, &nothing, known);
-            // A file that grows is news only once.
-            let lacks_mark = |ino: &Ino| !replica.is_incomplete(*ino).unwrap_or(false);
-            unsent.inodes.retain(lacks_mark);
-            (!unsent.inodes.is_empty()).then_some(Call::QueuedWithMarks(nothing, unsent))
-        });
+        let end = queue.end();
+        let unsent = blocking(|| unsent(&queue, &nothing, (known, end)));
         let mut is_understood = true;
-        if let Some(call) = unsent {
-            let call = MarkCall {
-                mount: self,
-                call,
-                is_understood: &mut is_understood,
-            };
-            self.call(call, None).await?;
-        }
+        let call = MarkCall {
+            mount: self,
+            call: Call::QueuedWithMarks(nothing, unsent),
+            is_understood: &mut is_understood,
+        };
+        self.call(call, None).await?;
         let state = &mut *behind.state.lock();
         // A call from the queue that has come between may have removed marks, or made the leader ignore this one.
         if is_understood && (state.done, state.marked) == (done, known) {
