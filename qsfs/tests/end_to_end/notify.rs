@@ -268,6 +268,10 @@ fn a_test_message_needs_a_trusted_certificate_and_follows_no_redirection() {
     // The certificates of the shell counted, although the node trusts others.
     hook.status.store(200, Ordering::Relaxed);
     daemons.bootstrap("m1", &[]);
+    wait_for("the start of the node", || {
+        let noted = base.join("m1/notify.trust");
+        holds(noted.exists(), "it has not noted what it trusts")
+    });
     daemons.stop("m1");
     test_node("m1", "own.pem").fails_naming(&["SSL_CERT_FILE"]);
     let mut serve = binary.command();
