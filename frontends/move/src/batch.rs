@@ -233,11 +233,24 @@ impl<'a> MoveBatch<'a> {
                         .count_moved(file.names.len(), file.original.size());
                     self.freed = Instant::now();
                 }
+                Err(Kept::Stopped) => {}
                 Err(why) => self.ledger.leave_file(&file.names, &why)?,
             }
         }
+        if let Some(MovedName { from, to }) = survivor(self.users) {
+            anyhow::bail!(
+                "{} was moved to {}, but a container or program that this command cannot see still uses the removed \
+                 original. What it saves there from now on is lost. Stop it now, and give it the new path",
+                from.display(),
+                to.display()
+            );
+        }
         Ok(())
     }
+}
+
+fn survivor(users: &FileUsers) -> Option<&MovedName> {
+    users.removals.as_ref()?.survivor()
 }
 
 fn remove_originals(
@@ -253,7 +266,10 @@ fn remove_originals(
                 loop {
                     let index = next.fetch_add(1, Ordering::Relaxed);
                     let Some(file) = files.get(index) else { break };
-                    results[index].get_or_init(|| file.remove_original(users, destination));
+                    results[index].get_or_init(|| match survivor(users) {
+                        Some(_) => Err(Kept::Stopped),
+                        None => file.remove_original(users, destination),
+                    });
                 }
             });
         }

@@ -186,12 +186,18 @@ impl Copied {
                 Some(lease) => lease,
                 None => users.lease(&name.from, &self.original)?,
             };
-            aside::remove(&name.from, &self.original, move || {
+            let confirm = move || {
                 // If the path of the original also led to the copy, the copy has now lost its name.
                 require(name.to.symlink_metadata().is_ok(), Kept::ShowsVolume)?;
                 require(stamp::is_unchanged(&name.to, &self.copy), Kept::CopyChanged)?;
                 lease.check()
-            })?;
+            };
+            let remove = || aside::remove(&name.from, &self.original, confirm);
+            match &users.removals {
+                // The kernel says nothing about the users of a file that has another name.
+                Some(watch) if self.original.nlink() == 1 => watch.remove(name, remove)?,
+                _ => remove()?,
+            }
         }
         Ok(())
     }

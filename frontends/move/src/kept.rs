@@ -32,6 +32,8 @@ pub(super) enum Kept {
         "the volume has damaged datafiles, and its copy may be in one of them; see `qsfs status`"
     )]
     NearDamage,
+    #[error("the move has stopped before it")]
+    Stopped,
     #[error("it has appeared during the move")]
     Appeared,
     #[error("the volume has another file of that name; rename or remove one of them")]

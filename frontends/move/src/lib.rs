@@ -31,6 +31,7 @@ mod overlays;
 mod own_data;
 mod parents;
 mod pool;
+mod removal_watch;
 mod reporter;
 mod run;
 mod served;

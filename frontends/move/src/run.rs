@@ -6,6 +6,7 @@ use crate::ledger::{MoveLedger, MoveTotals};
 use crate::own_data::OwnData;
 use crate::reporter::MoveReporter;
 use crate::source::SourceTree;
+use crate::usage::sees_all_processes;
 use crate::walk::Walk;
 use crate::{directories, parents, pool};
 use anyhow::{Context as _, bail, ensure};
@@ -14,9 +15,6 @@ use qsfs_volume::control::{self, Client, MountLocation, requests};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use tokio::runtime::Handle;
-
-/// The inode number that Linux gives to its first PID namespace, `PROC_PID_INIT_INO`.
-const HOST_PID_NAMESPACE: u64 = 0xEFFF_FFFC;
 
 /// What to move, and which risks the user accepts.
 #[derive(Debug, Clone, Default)]
@@ -86,14 +84,6 @@ pub fn move_tree(
         totals: ledger.totals(),
         ended,
     })
-}
-
-/// Whether `/proc` shows the mounts of all processes of the machine. It does not in a container, or with `hidepid`.
-fn sees_all_processes() -> bool {
-    let namespace = Path::new("/proc/self/ns/pid").metadata();
-    // A kernel without PID namespaces lacks that link.
-    !namespace.is_ok_and(|namespace| namespace.ino() != HOST_PID_NAMESPACE)
-        && std::fs::File::open("/proc/1/mountinfo").is_ok()
 }
 
 fn move_all(

@@ -2,9 +2,10 @@
 
 use super::kept::Kept;
 use super::own_data::OwnData;
+use super::removal_watch::RemovalWatch;
 use super::reporter::MoveReporter;
 use super::run::MoveOptions;
-use super::usage::{FileUsers, LeaseRule};
+use super::usage::{FileUsers, LeaseRule, sees_all_processes};
 use super::{nfs4_acl, pool};
 use anyhow::{Context as _, bail, ensure};
 use qsfs_admin::mount_users::Device;
@@ -85,7 +86,13 @@ impl SourceTree {
             true if sees_users || kind.starts_with("fuse") => LeaseRule::IfSupported,
             true => LeaseRule::Unused,
         };
-        let users = FileUsers::new(&root, leases)?;
+        let mut users = FileUsers::new(&root, leases)?;
+        if !assume_idle && !is_view && !sees_all_processes() {
+            users.removals = Some(RemovalWatch::new().context(
+                "this command does not see all processes, and cannot watch the files instead; raise \
+                 fs.inotify.max_user_instances, or stop all containers that use the files and add --assume-idle",
+            )?);
+        }
         for path in &paths {
             if let Err(why @ (Kept::Layer(_) | Kept::Served(_))) = users.check_layers(path) {
                 bail!("{shown} stays: {why}");

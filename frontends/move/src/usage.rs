@@ -6,6 +6,7 @@
 
 use super::dependents::Dependents;
 use super::kept::{Kept, require};
+use super::removal_watch::RemovalWatch;
 use super::{configured, copy, stamp};
 use libc::c_int;
 use qsfs_admin::mount_users::Device;
@@ -14,7 +15,7 @@ use std::collections::BTreeSet;
 use std::fs::{File, Metadata};
 use std::io::{self, ErrorKind};
 use std::os::fd::AsRawFd as _;
-use std::os::unix::fs::FileTypeExt as _;
+use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
 use std::os::unix::net::UnixDatagram;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
@@ -24,6 +25,8 @@ use std::time::{Duration, Instant};
 const F_SETSIG: c_int = 10;
 /// Earlier kernels also refuse a write lease for files that nobody has open, such as those with hard links.
 const EXACT_WRITE_LEASES: LinuxVersion = LinuxVersion(5, 3);
+/// The inode number that Linux gives to its first PID namespace, `PROC_PID_INIT_INO`.
+const HOST_PID_NAMESPACE: u64 = 0xEFFF_FFFC;
 /// A search of `/proc` is too slow to be made for each file, so its result is used for this long.
 const SEARCH_AGE_MAX: Duration = Duration::from_secs(2);
 
@@ -101,6 +104,8 @@ pub(super) struct FileUsers {
     configured: BTreeSet<PathBuf>,
     /// The time and the result of the last search.
     searched: Mutex<Option<(Instant, Dependents)>>,
+    /// Notices afterwards what a search misses if it does not see all processes.
+    pub(super) removals: Option<RemovalWatch>,
 }
 
 impl FileUsers {
@@ -111,6 +116,7 @@ impl FileUsers {
             mount: MountId::of(dir)?,
             configured: configured::paths(),
             searched: Mutex::new(None),
+            removals: None,
         })
     }
 
@@ -154,6 +160,14 @@ impl FileUsers {
             }
         }
     }
+}
+
+/// Whether `/proc` shows the mounts of all processes of the machine. It does not in a container, or with `hidepid`.
+pub(super) fn sees_all_processes() -> bool {
+    let namespace = Path::new("/proc/self/ns/pid").metadata();
+    // A kernel without PID namespaces lacks that link.
+    !namespace.is_ok_and(|namespace| namespace.ino() != HOST_PID_NAMESPACE)
+        && File::open("/proc/1/mountinfo").is_ok()
 }
 
 /// Whether a program may have a socket at this path. It does not notice the question, because nothing is sent.

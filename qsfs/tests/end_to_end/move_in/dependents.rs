@@ -171,6 +171,20 @@ fn a_move_that_cannot_see_all_processes_says_so_and_asks_at_a_terminal() {
         "{said}"
     );
     assert_eq!(sh("ls old; ls mnt"), "a b c");
+
+    // It stops at the first file that an unseen container goes on using, and names it while nothing is lost.
+    sh("echo draft | tee old/db old/mail; touch db mail");
+    let _unseen = MountNamespace::start(
+        &cluster,
+        "mount --bind old/db db; mount --bind old/mail mail",
+    );
+    for remaining in ["1", "0"] {
+        let said = sh(&format!("{contained} 2>&1 || echo failed with $?"));
+        assert!(said.contains("still uses the removed original"), "{said}");
+        assert!(said.ends_with("failed with 1"), "{said}");
+        assert_eq!(sh("ls old | wc -l"), remaining);
+    }
+    assert_eq!(sh("cat mnt/db mnt/mail"), "draft draft");
 }
 
 /// Mounts were listed when the command began, but a move takes days. What a container saved later was lost.
