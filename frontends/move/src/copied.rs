@@ -179,25 +179,31 @@ impl Copied {
         {
             drop(self.discard_copy(destination));
         }
-        let mut lease = Some(verified?);
+        let lease = verified?;
+        let remove = || self.remove_names(lease, users);
+        match &users.removals {
+            // A name outside of the source keeps the file, and all that is saved into it.
+            Some(watch) if self.original.nlink() == self.names.len() as u64 => {
+                watch.remove(&self.names[0], remove)
+            }
+            _ => remove(),
+        }
+    }
+
+    fn remove_names(&self, first: FileLease, users: &FileUsers) -> Result<(), Kept> {
+        let mut lease = Some(first);
         for name in &self.names {
             // FUSE and NFS leave a hidden name behind if an open file is unlinked, so each name has its own lease.
             let lease = match lease.take() {
                 Some(lease) => lease,
                 None => users.lease(&name.from, &self.original)?,
             };
-            let confirm = move || {
+            aside::remove(&name.from, &self.original, move || {
                 // If the path of the original also led to the copy, the copy has now lost its name.
                 require(name.to.symlink_metadata().is_ok(), Kept::ShowsVolume)?;
                 require(stamp::is_unchanged(&name.to, &self.copy), Kept::CopyChanged)?;
                 lease.check()
-            };
-            let remove = || aside::remove(&name.from, &self.original, confirm);
-            match &users.removals {
-                // The kernel says nothing about the users of a file that has another name.
-                Some(watch) if self.original.nlink() == 1 => watch.remove(name, remove)?,
-                _ => remove()?,
-            }
+            })?;
         }
         Ok(())
     }

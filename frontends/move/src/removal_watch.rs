@@ -2,7 +2,8 @@
 //!
 //! In a container, nothing tells the move beforehand what others have mounted. But the kernel reports
 //! `IN_DELETE_SELF` (inotify(7)) only when a removed file has lost its last user, which may be a mount or an overlay.
-//! At that time the copy has all of the contents, so nothing is lost if the owner stops that user.
+//! At that time the copy has all of the contents, so nothing is lost if the owner stops that user. Of a file
+//! with hard links, Linux 6.1 considers only the users of the last name.
 
 use super::copied::MovedName;
 use super::kept::{Kept, require};
@@ -39,7 +40,7 @@ impl RemovalWatch {
         self.survivor.get()
     }
 
-    /// Lets `remove` take the only name of a file, unless there is a survivor already.
+    /// Lets `remove` take this name and all other names of a file, unless there is a survivor already.
     pub(super) fn remove(
         &self,
         name: &MovedName,

@@ -185,6 +185,16 @@ fn a_move_that_cannot_see_all_processes_says_so_and_asks_at_a_terminal() {
         assert_eq!(sh("ls old | wc -l"), remaining);
     }
     assert_eq!(sh("cat mnt/db mnt/mail"), "draft draft");
+
+    // Hard links make no difference.
+    sh("touch old/free old/one; ln old/free old/idle; ln old/one old/two");
+    let _unseen = MountNamespace::start(
+        &cluster,
+        "mount --bind old/one db; mount --bind old/two mail",
+    );
+    let said = sh(&format!("{contained} 2>&1 || true"));
+    let names = |name| said.contains(&format!("old/{name} was moved to"));
+    assert!(names("one") || names("two"), "{said}");
 }
 
 /// Mounts were listed when the command began, but a move takes days. What a container saved later was lost.
