@@ -275,7 +275,8 @@ pub(crate) async fn run(arguments: MirrorArguments, cluster: &ClusterChoice) -> 
     if report.emptied_ms > 0 {
         let text = format!(
             "the mirror had lost states on {} that no copier has deleted; `qsfs extract --list` shows those that it \
-             has now. Find out what has deleted them, and run this once with --create to end the warning",
+             has now. Restore their files if you can, and then run this once with --create. Until then, it deletes \
+             nothing",
             units::date(report.emptied_ms)
         );
         return Err(CommandError::new(ErrorKind::FindingsRemain, text).into());

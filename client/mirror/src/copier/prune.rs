@@ -141,6 +141,11 @@ impl Copier {
         if !is_due {
             return Ok(());
         }
+        // The owner may still bring the lost states back, and a sweep would take their data for garbage.
+        if self.reporter.current().emptied_ms > 0 {
+            self.pruned_at = Some(Instant::now());
+            return Ok(());
+        }
         self.before_gaps = self.states_before_gaps(&expired.deletable).await?;
         self.summary.states_before_gaps = self.before_gaps.len() as u64;
         let pruned = async {

@@ -1,8 +1,8 @@
 //! Notices states that something other than a copier has deleted.
 //!
 //! The numbers of states are consecutive, and a copier marks those that it deletes. So any other missing number is a
-//! loss. It is reported only if the mirror also has fewer states than the cluster was last told. That reports each loss
-//! once, and spares the mirrors that older copiers have pruned without marks.
+//! loss. If the cluster knows the target, it is reported only if the mirror also has fewer states than the cluster was
+//! last told. That reports each loss once, and spares the mirrors that older copiers have pruned without marks.
 
 use super::Copier;
 use crate::error::MirrorError;
@@ -11,7 +11,7 @@ use crate::format::state::StateFile;
 use qsfs_proto::clock::millis;
 
 impl Copier {
-    /// Whether states are gone that the last report has counted. The holdings must have just been listed.
+    /// Whether states are gone that should be there. The holdings must have just been listed.
     pub(super) async fn has_lost_states(&self) -> Result<bool, MirrorError> {
         // A listing during the pruning of another copier may miss both a state and its mark.
         Ok(self.lacks_states(&self.holdings.catalog)
@@ -20,11 +20,12 @@ impl Copier {
 
     fn lacks_states(&self, catalog: &Catalog) -> bool {
         let report = self.reporter.current();
-        if catalog.states.len() as u64 >= report.states {
+        let is_counted = report.states > 0;
+        if is_counted && catalog.states.len() as u64 >= report.states {
             return false;
         }
         if catalog.states.is_empty() {
-            return true;
+            return is_counted;
         }
         // Another disk that takes turns at this mount point lacks the last state too, but also lacks its journal.
         let has_last_journal = self

@@ -222,6 +222,16 @@ fn states_that_were_deleted_by_hand_are_reported_and_expired_ones_are_not() {
     run("rm -r usb; mv full usb");
     mirror(&cluster, "~/usb");
 
+    // The run that reported a loss deleted the data of that state, and a run at another path did so without a word.
+    run("mv usb other; mkdir bin; mv other/*/states/*00000005-2* bin
+         find other -type f -not -path '*/states/*' > before");
+    cluster.run("mirror dev ~/other --forget").ok();
+    for _ in 0..2 {
+        cluster.run("mirror dev ~/other --check").code_is(3);
+    }
+    run("xargs ls < before; mv bin/* other/*/states/; mv other usb");
+    cluster.run("mirror dev ~/other --forget").ok();
+
     // A state in the middle, the oldest one, and the newest one.
     for number in [5, 3, 7] {
         run(&format!("rm usb/*/states/*0000000{number}-2*"));
