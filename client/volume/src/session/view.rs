@@ -294,6 +294,10 @@ impl Session {
                         Ok(view) => view,
                         // Without an answer the old settings apply.
                         Err(error) => {
+                            // A mount that still counted as offline would not show why it is refused.
+                            if error.kind() == ErrorKind::AccessDenied {
+                                fetcher.note_metad_answers();
+                            }
                             if error.kind() != ErrorKind::NoQuorum {
                                 failed_polls = FailedPolls::default();
                             } else if failed_polls.add(asked, Instant::now()) {

@@ -75,6 +75,18 @@ fn a_fenced_follower_is_named_on_both_sides_until_it_is_admitted_again() {
     assert!(names_it(&ams.qsfs.status().unwrap()));
     ams.run("umount @/other").ok();
 
+    // A laptop that had been offline gave that as the reason for ever.
+    for (signal, reason) in [
+        (Signal::SIGSTOP, "offline"),
+        (Signal::SIGCONT, "was fenced"),
+    ] {
+        signal_metad(&ams, signal);
+        wait_for("the reason of the laptop", || {
+            let said = laptop.run("cache status @-mount").stdout;
+            holds(said.contains(reason), &said)
+        });
+    }
+
     laptop.shut_down();
     laptop.set_up("join --kit ~/reader-2.kit", "is set up");
     pass_note(&ams, &laptop, "second");
