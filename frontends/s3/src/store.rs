@@ -260,6 +260,14 @@ impl<V: VolumeCalls> ObjectStore<V> {
         Ok((place, object))
     }
 
+    /// Fails if write-behind has sent only a part of an object, so that its size and its tag would mislead.
+    pub(crate) fn check_whole(&self, object: &StoredObject) -> S3Result {
+        match object.file.kind() {
+            libc::S_IFREG => (self.mount.check_listing_whole(object.file.ino)).map_err(from_volume),
+            _ => Ok(()),
+        }
+    }
+
     /// See [`listing::list`]. Fails if the page may lack the work of an owner that is gone.
     pub(crate) async fn list(
         &self,

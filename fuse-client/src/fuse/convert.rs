@@ -136,6 +136,16 @@ pub(super) fn file_attr(attributes: &Attributes) -> FileAttr {
     }
 }
 
+/// Shows a size of 1 for an empty file that is incomplete. Otherwise nothing could refuse it: `tar` does not open an
+/// empty file, and with `noopen` the kernel reads it without a request.
+pub(super) fn refusable_attr(file: &Attributes, is_incomplete: impl FnOnce() -> bool) -> FileAttr {
+    let mut attr = file_attr(file);
+    if file.size == 0 && file.kind() == libc::S_IFREG && is_incomplete() {
+        attr.size = 1;
+    }
+    attr
+}
+
 /// The time at which a file was created, if it is known.
 pub(super) fn birth_time(attributes: &Attributes) -> Option<SystemTime> {
     (attributes.btime != Time::default()).then(|| system_time(attributes.btime))

@@ -112,6 +112,7 @@ async fn describe(
     part: Option<i32>,
 ) -> S3Result<(StoredObject, Range<u64>, HeaderMap)> {
     let (bucket, object) = store.readable_object(request, bucket, key).await?;
+    store.check_whole(&object)?;
     let metadata = &object.metadata;
     let mut headers = ObjectHeaders::of(key, &object);
     for (name, value) in &request.target.query.0 {
@@ -229,7 +230,9 @@ pub(super) async fn get_object_attributes(
     request: S3Request<dto::GetObjectAttributesInput>,
 ) -> S3Answer<dto::GetObjectAttributesOutput> {
     let input = request.input;
-    let metadata = store.object(&input.bucket, &input.key).await?.1.metadata;
+    let (_, object) = store.object(&input.bucket, &input.key).await?;
+    store.check_whole(&object)?;
+    let metadata = object.metadata;
     let wants = |name| {
         input
             .object_attributes

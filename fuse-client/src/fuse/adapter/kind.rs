@@ -5,7 +5,6 @@
 
 use super::kernel::KernelChecks;
 use super::serving::{Outcome, Refusable, Serving};
-use crate::fuse::convert::file_attr;
 use crate::fuse::signals::WaitKind;
 use fuser::{
     Errno, FileAttr, FileHandle, FopenFlags, INodeNo, KernelConfig, LockOwner, LockType, OpenFlags,
@@ -112,9 +111,7 @@ pub(super) trait MountKind: Sized + Send + Sync + 'static {
     }
 
     /// Converts attributes for the kernel.
-    fn attr(&self, file: &Attributes) -> FileAttr {
-        file_attr(file)
-    }
+    fn attr(&self, file: &Attributes) -> FileAttr;
 
     /// Called when a file has lost its set-id bits without the kernel's knowledge.
     fn note_cleared_privileges(&self, _file: INodeNo) {}

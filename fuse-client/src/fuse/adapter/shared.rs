@@ -18,14 +18,15 @@ use super::Adapter;
 use super::kernel::{self, KernelChecks};
 use super::kind::{Listing, LockRequest, MountKind, Name, Opened, Position};
 use super::serving::{OnInterrupt, Outcome, Serving};
+use crate::fuse::convert::refusable_attr;
 use crate::fuse::holes::reply_offset;
 use crate::fuse::invalidator::drop_pages;
 use crate::fuse::signals::WaitKind;
 use crate::fuse::{AdapterParts, FOLLOWER_TTL, MountFlags};
 use directories::{Directories, NodeId};
 use fuser::{
-    Errno, FopenFlags, INodeNo, InitFlags, KernelConfig, LockOwner, LockType, OpenFlags, ReplyData,
-    ReplyEmpty, ReplyEntry, ReplyLock, ReplyLseek, ReplyWrite, WriteFlags,
+    Errno, FileAttr, FopenFlags, INodeNo, InitFlags, KernelConfig, LockOwner, LockType, OpenFlags,
+    ReplyData, ReplyEmpty, ReplyEntry, ReplyLock, ReplyLseek, ReplyWrite, WriteFlags,
 };
 use futures::FutureExt;
 use listings::Listings;
@@ -245,6 +246,10 @@ impl MountKind for Shared {
     }
 
     /// The kernel needs the attributes of a directory for every path, and gets them anew with every lookup.
+    fn attr(&self, file: &Attributes) -> FileAttr {
+        refusable_attr(file, || self.mount.check_listing_whole(file.ino).is_err())
+    }
+
     fn attribute_ttl(&self, node: INodeNo, file: &Attributes) -> Duration {
         let node = NodeId(node.0);
         let may_cache = file.kind() == libc::S_IFDIR

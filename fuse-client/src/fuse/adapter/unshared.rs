@@ -16,7 +16,7 @@ use super::kernel::{self, KernelChecks};
 use super::kind::{Listing, MountKind, Name, Opened, Position};
 use super::serving::{Outcome, Serving};
 use super::{Adapter, GENERATION};
-use crate::fuse::convert::{answer, caller, file_attr, file_type, ino, nothing};
+use crate::fuse::convert::{answer, caller, file_type, ino, nothing, refusable_attr};
 use crate::fuse::holes::{HoleSeeker, SeekRequest, WAITS_FOR_WRITEBACK, reply_offset};
 use crate::fuse::invalidator::RemoteReads;
 use crate::fuse::promises::Promise;
@@ -206,15 +206,9 @@ impl MountKind for Unshared {
     /// and not read it.
     fn attr(&self, attributes: &Attributes) -> FileAttr {
         self.filesystem.note_shown(attributes);
-        let mut attr = file_attr(&self.filesystem.shown_attributes(*attributes));
-        // With `noopen`, only a read can refuse an incomplete file, and the kernel sends none for an empty one.
-        if self.more_flags.noopen && attr.size == 0 && attributes.kind() == libc::S_IFREG {
-            attr.size = u64::from(
-                self.filesystem
-                    .is_incomplete(attributes.ino)
-                    .unwrap_or(false),
-            );
-        }
+        let shown = self.filesystem.shown_attributes(*attributes);
+        let is_refused = || self.filesystem.is_incomplete(shown.ino).unwrap_or(false);
+        let mut attr = refusable_attr(&shown, is_refused);
         let may_have_data =
             || self.more_flags.writeback || (attr.size > 0 && self.may_be_mapped(attributes.ino));
         if attr.blocks == 0 && attributes.kind() == libc::S_IFREG && may_have_data() {

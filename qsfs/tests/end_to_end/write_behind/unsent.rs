@@ -283,12 +283,15 @@ fn nobody_reads_a_part_as_the_whole_and_complete_files_stay_readable() {
     let follower = ClientMachine::mount(&cluster, 3, &["-o", "ro"]);
     shell(
         &laptop.dir,
-        "mkdir -p tree/done; echo done > tree/done/file; echo start > tree/large; sync tree",
+        "mkdir -p tree/done tree/below; echo done > tree/done/file; echo start > tree/large
+         touch tree/below/empty; sync tree",
     );
     fill_queue(&cluster, &laptop, "tree");
+    shell(&laptop.dir, "echo late >> tree/below/empty");
     wait_for("the follower to refuse the part", || {
-        let errors = ["tree/large", "tree/below"].map(|path| read_whole(&follower.dir.join(path)));
-        holds(errors == [Some(libc::EBUSY); 2], format!("{errors:?}"))
+        let parts = ["tree/large", "tree/below", "tree/below/empty"];
+        let errors = parts.map(|path| read_whole(&follower.dir.join(path)));
+        holds(errors == [Some(libc::EBUSY); 3], format!("{errors:?}"))
     });
     laptop.signal(Signal::SIGSTOP);
     cluster.run("snapshot create ~/client-1 away").ok();
@@ -301,6 +304,11 @@ fn nobody_reads_a_part_as_the_whole_and_complete_files_stay_readable() {
             root,
             "[ $(ls tree | wc -l) = 4 ]; if cp tree/large /dev/null; then false; fi",
         );
+        let archived = shell(
+            root,
+            "(tar -c tree/below/empty 2>&1 || true) | grep -ac 'Cannot open\\|Read error'",
+        );
+        assert_eq!(archived, "1\n", "{}", root.display());
     };
     for root in [&desk.dir, &desk.dir.join(".snapshots/away"), &follower.dir] {
         assert_parts_refused(root);
@@ -332,6 +340,7 @@ fn nobody_reads_a_part_as_the_whole_and_complete_files_stay_readable() {
     let client = gateway.client(&gateway.create_key(&cluster, &["--all-buckets"]));
     let statuses = ["tree/sent", "tree/large", "tree"].map(|path| client.get(path).status);
     assert_eq!(statuses, [200, 503, 503]);
+    assert_eq!(client.request("HEAD", "tree/large", &[], &[]).status, 503);
     gateway.stop();
 
     // Without `open`, the first read fails.
@@ -340,7 +349,7 @@ fn nobody_reads_a_part_as_the_whole_and_complete_files_stay_readable() {
     let unshared = ClientMachine::mount(&cluster, 4, &["--takeover", "-o", "noopen"]);
     assert_parts_refused(&unshared.dir);
     let repairs = "echo whole > tree/large; touch -a tree/below; ls tree/below; cat tree/large";
-    assert_eq!(shell(&unshared.dir, repairs), "whole\n");
+    assert_eq!(shell(&unshared.dir, repairs), "empty\nwhole\n");
     shell(
         &unshared.dir,
         "if rm -r tree; then false; fi; find tree -type d -exec touch -a {} \\; ; rm -r tree",
@@ -349,7 +358,8 @@ fn nobody_reads_a_part_as_the_whole_and_complete_files_stay_readable() {
 
 fn assert_commands_report_parts(cluster: &DevCluster) {
     let checked = cluster.run("fsck dev --kit ~/dev/volume.kit").code_is(3);
-    let lines = "incomplete: tree\nincomplete: tree/below\nincomplete: tree/large\nchecked";
+    let lines = "incomplete: tree\nincomplete: tree/below\nincomplete: tree/below/empty\n\
+                 incomplete: tree/large\nchecked";
     assert_has(&checked.stdout, &[lines]);
     let extracted = cluster
         .run("extract --kit ~/dev/volume.kit --from ~/dev --to ~/extracted")
@@ -360,7 +370,7 @@ fn assert_commands_report_parts(cluster: &DevCluster) {
     );
     assert_eq!(
         shell(cluster.base(), "cd extracted; find tree -type f | sort"),
-        "tree/done/file\ntree/large.qsfs-incomplete\ntree/sent\n"
+        "tree/below/empty.qsfs-incomplete\ntree/done/file\ntree/large.qsfs-incomplete\ntree/sent\n"
     );
 }
 

@@ -4,9 +4,8 @@ use super::Shared;
 use super::directories::NodeId;
 use crate::fuse::FOLLOWER_TTL;
 use crate::fuse::adapter::GENERATION;
-use crate::fuse::adapter::kind::Name;
+use crate::fuse::adapter::kind::{MountKind as _, Name};
 use crate::fuse::adapter::serving::Outcome;
-use crate::fuse::convert::file_attr;
 use fuser::{FileAttr, INodeNo, ReplyEntry};
 use qsfs_fs::namespace::{Attributes, Ino};
 use qsfs_shared::SharedError;
@@ -99,7 +98,7 @@ impl Shared {
         // fuser takes the node id from the attributes.
         let attributes = FileAttr {
             ino: INodeNo(node.0),
-            ..file_attr(file)
+            ..self.attr(file)
         };
         reply.entry_with_ttls(&attribute_ttl, &name_ttl, &attributes, GENERATION);
     }
