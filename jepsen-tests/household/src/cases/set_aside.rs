@@ -149,6 +149,10 @@ pub(super) fn a_state_that_is_set_aside_disturbs_neither_sync_nor_a_rollback(
     owner.expect(MINI, "heal resume", &[])?;
     let policy = "volume set photos --policy 2+2 --survive location=0,node=0 --apply";
     owner.expect(MINI, policy, &[])?;
+    // The older photos need both remaining disks, for which `sync` rightly fails.
+    for name in ["0000.jpg", "0001.jpg"] {
+        owner.remove(MINI, name);
+    }
     owner.write(MINI, PHOTOS, 1, MIB);
     owner.household.must(MINI, &format!("sync {MOUNT}"))?;
     let status = owner.household.run(MINI, "status --json").stdout;
