@@ -114,6 +114,11 @@ pub trait AccessRules: Send + Sync {
 
     /// Returns the newest known epoch of the volume, without asking metad.
     fn newest_epoch(&self) -> Epoch;
+
+    /// Returns the newest known epoch in which a writer has taken the tail over, without asking metad.
+    fn tail_epoch(&self) -> Epoch {
+        self.newest_epoch()
+    }
 }
 
 /// The volume of one shared mount, and its way to the other mounts.

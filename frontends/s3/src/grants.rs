@@ -26,8 +26,9 @@ const NAMED_BUCKETS_MAX: usize = 5;
 /// The limit on the buckets for which a refused object is remembered.
 const REFUSALS_MAX: usize = 1024;
 
-/// The count of the mount's rewinds and the newest epoch. One of them changes with every new era.
-type EraSigns = (u64, Epoch);
+/// The count of the mount's rewinds, the newest epoch, and that of the tail. One of them changes with every new era. A
+/// takeover begins its era between the changes of the two epochs.
+type EraSigns = (u64, Epoch, Epoch);
 
 /// What a gateway remembers about suspended grants.
 #[derive(Default)]
@@ -44,7 +45,7 @@ impl<V: VolumeCalls> ObjectStore<V> {
     /// Then a grant is suspended if the volume goes back in between.
     pub(crate) async fn era(&self) -> S3Result<Arc<Era>> {
         let (rules, rewinds) = self.access_rules()?;
-        let signs = (rewinds, rules.newest_epoch());
+        let signs = (rewinds, rules.newest_epoch(), rules.tail_epoch());
         let remembered = || {
             let known = self.suspensions.era.lock().clone();
             known.and_then(|(known_signs, era)| (known_signs == signs).then_some(era))

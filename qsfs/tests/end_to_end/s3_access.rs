@@ -222,7 +222,7 @@ fn public_objects(cluster: &DevCluster, gateway: &GatewayProcess) -> Vec<&'stati
     objects
 }
 
-fn confirm(cluster: &DevCluster, gateway: &GatewayProcess, options: &str) -> String {
+pub(crate) fn confirm(cluster: &DevCluster, gateway: &GatewayProcess, options: &str) -> String {
     let state = gateway.state.display();
     let line = format!("s3 confirm dev --state-dir {state} {options}");
     cluster.run(line.trim()).ok().stdout

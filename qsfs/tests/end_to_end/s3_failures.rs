@@ -1,6 +1,8 @@
 //! S3 gateways that are killed, that race each other, that get photos, or that lie behind the worst supported link.
 
+use crate::filled_cluster::assert_has;
 use crate::harness::{PROGRAM, patient_cluster};
+use crate::s3_access::confirm;
 use qsfs_jepsen_tests::DevCluster;
 use qsfs_jepsen_tests::lab::LabHost::{C1, C2};
 use qsfs_jepsen_tests::lab::{self, AddressPlan, LabCluster, LabNetwork};
@@ -183,6 +185,8 @@ fn a_killed_gateway_with_local_durability_returns_with_every_answered_put() {
         return;
     };
     let client = gateway.client(&key);
+    let public_read = [("x-amz-acl", "public-read")];
+    client.request("PUT", "site", &public_read, &[]).ok();
     let body = object_bytes(1, PART_BYTES);
     let mut loads = start_loads(&client, "loads", MANY);
     wait_for_answers(&mut loads);
@@ -199,7 +203,14 @@ fn a_killed_gateway_with_local_durability_returns_with_every_answered_put() {
     let client = gateway.client(&key);
     check_loads(loads, &client, "loads");
     assert!(client.list("bucket").is_empty());
-    gateway.stop();
+    assert_has(&confirm(&cluster, &gateway, ""), &["nothing is suspended"]);
+
+    // Another gateway may lack an answered change that has made something private.
+    gateway.kill();
+    let mut other = GatewayProcess::start(&cluster, "second", &[]);
+    other.wait_until_leading(&cluster);
+    assert_has(&confirm(&cluster, &other, ""), &["site"]);
+    other.stop();
 }
 
 /// Each photo used to become a small datafile, which compaction merged with the others.

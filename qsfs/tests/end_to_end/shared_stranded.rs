@@ -105,6 +105,8 @@ fn the_changes_of_a_leader_are_kept_if_its_tail_was_discarded() {
         return;
     };
     let mut killed = ClientMachine::mount(&cluster, 1, &["--shared"]);
+    let publish = "mkdir site; setfattr -n trusted.qsfs.s3.public -v true site";
+    shell(&killed.dir, publish);
     cluster.run("sync ~/client-1").ok();
     write(&killed, "one");
     kill(&cluster, &mut killed, 1);
@@ -117,6 +119,10 @@ fn the_changes_of_a_leader_are_kept_if_its_tail_was_discarded() {
     cluster.start_again(&locations);
     let unshared = ClientMachine::mount(&cluster, 2, &["--takeover", "--discard-tail"]);
     assert!(!unshared.dir.join("one").exists());
+    // The tail may have ended a public access, which needs no access key.
+    let state = unshared.state.display();
+    let suspended = cluster.run(&format!("s3 confirm dev --state-dir {state}"));
+    assert!(suspended.ok().stdout.contains("site"));
     cluster.run("umount ~/client-2").ok();
     let _leader = ClientMachine::mount(&cluster, 3, &["--shared"]);
     let _returned = ClientMachine::mount(&cluster, 1, &["--shared"]);

@@ -324,6 +324,7 @@ impl SharedMount {
             contact.round_trip = round_trip;
             contact.obstacle = Obstacle::NoGrant;
             state.replica.floor = state.replica.floor.max(welcome.sequence);
+            state.rewinds.note_link();
         });
         link.send(ToLeader::Received(welcome.sequence));
     }

@@ -2,7 +2,7 @@
 
 use qsfs_fs::namespace::{Action, Operation};
 
-/// Counts the restores of snapshots, and the jumps of the replica that may hide one.
+/// Counts the restores of snapshots, the jumps of the replica that may hide one, and the links to leaders.
 #[derive(Debug, Default)]
 pub(super) struct Rewinds {
     count: u64,
@@ -15,6 +15,11 @@ impl Rewinds {
         let is_restore = matches!(operation.action, Action::BeginRestore { .. });
         self.count += u64::from(is_restore || operation.sequence != self.last_sequence + 1);
         self.last_sequence = operation.sequence;
+    }
+
+    /// Notes a new link, whose leader may have given up the last changes of the former one.
+    pub(super) const fn note_link(&mut self) {
+        self.count += 1;
     }
 
     /// Returns the count for a replica that has reached this operation, maybe by loading a checkpoint.

@@ -258,12 +258,11 @@ impl Follower {
         }
     }
 
-    /// Fences the former writer, and adds all changes that it left behind to the local store. `view` must have been
-    /// read under the new lease. Returns the tail log that the new writer continues.
-    pub(super) async fn take_over(
+    /// Fences the former writer, and reads all changes that it left behind. `view` must have been read under the new
+    /// lease. Returns the tail log without the segments that are to be given up.
+    pub(super) async fn read_left_tail(
         &mut self,
         view: &VolumeView,
-        writer: (ClientId, Epoch),
         may_discard: MayDiscard,
     ) -> Result<TailLog, MountError> {
         self.follow_head(&view.volume, None).await?;
@@ -293,6 +292,17 @@ impl Follower {
                 other => other?,
             }
         }
+        Ok(log)
+    }
+
+    /// Adds the changes of [`Self::read_left_tail`] to the local store. Returns the tail log that the new writer
+    /// continues.
+    pub(super) async fn take_over(
+        &mut self,
+        view: &VolumeView,
+        log: TailLog,
+        writer: (ClientId, Epoch),
+    ) -> Result<TailLog, MountError> {
         let committed = self.committed(&view.volume).await?;
         self.receiver().check_data(&committed)?;
         let oldest = view.tail.log.segments.first();

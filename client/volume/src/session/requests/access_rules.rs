@@ -1,17 +1,19 @@
 //! Keeps the access rules of S3 gateways in metad.
 
 use crate::access_grants::Era;
-use crate::access_keys::stored::StoredAccessKey;
 use crate::lease::ACQUIRE_DEADLINE;
 use crate::session::Session;
 use async_trait::async_trait;
-use qsfs_proto::api::{MetadError, Mutation, Secret};
+use qsfs_proto::api::{MetadError, Mutation, Secret, TailLog};
 use qsfs_proto::internal::VolumeBreaks;
 use qsfs_shared::internal::AccessRules;
 use qsfs_zstor::id::Epoch;
 use tokio::task::block_in_place;
 
 const NAME_CONTEXT: &str = "QSFS 2026-12-30 v1 name of an access rule";
+/// The subject of the rule with the epoch of the last leading mount that has answered changes before they were in the
+/// tail. A takeover may lose the beginning of its term too, so the journal cannot tell that.
+const EARLY_SUBJECT: &str = "early answers";
 
 impl Session {
     /// A certificate without the key of the volume can name no rule. The first key is in every kit, whatever was
@@ -31,17 +33,37 @@ impl Session {
         name
     }
 
-    /// Suspends the public access of a volume with S3 gateways, after a takeover has given up changes of another mount.
-    /// Those may have ended an access.
-    pub(in crate::session) async fn suspend_grants_after_loss(&self) {
-        let keys = block_in_place(|| StoredAccessKey::all(&self.filesystem));
-        if keys.is_ok_and(|keys| keys.is_empty()) {
-            return;
+    /// Suspends the public access of S3 if a takeover is about to lose changes, which may have ended an access: those
+    /// in the `former` tail, or those that its writer has answered before they were in the tail.
+    pub(in crate::session) async fn suspend_grants_before_loss(
+        &self,
+        former: &TailLog,
+        loses_tail: bool,
+    ) -> Result<(), MetadError> {
+        // A takeover that has failed in between releases the lease too.
+        let is_orderly = self.succession.was_handed_over() && self.epoch().0 == former.epoch.0 + 1;
+        let is_left = !is_orderly
+            && former
+                .writer
+                .is_some_and(|writer| writer != self.terms.client);
+        if loses_tail || (is_left && self.has_answered_early(former.epoch).await?) {
+            Era::begin(self).await?;
         }
-        // The tail is given up already, so a failure must not stop the takeover.
-        if let Err(error) = Era::begin(self).await {
-            tracing::warn!(%error, "cannot suspend S3 access; check the public objects and the lifecycle rules");
+        if self.filesystem.is_shared() && !self.terms.answers_from_tail {
+            let own = Secret(self.epoch().to_string());
+            self.set(EARLY_SUBJECT, own).await?;
         }
+        Ok(())
+    }
+
+    async fn has_answered_early(&self, epoch: Epoch) -> Result<bool, MetadError> {
+        // The journal spares most failovers the question.
+        let term = block_in_place(|| self.filesystem.namespace().writer_term());
+        if matches!(term, Ok(Some(term)) if term.epoch == epoch && term.answers_from_tail) {
+            return Ok(false);
+        }
+        let rules = self.get(&[EARLY_SUBJECT.to_owned()]).await?;
+        Ok(rules.iter().any(|rule| rule.0 == epoch.to_string()))
     }
 }
 
@@ -83,5 +105,9 @@ impl AccessRules for Session {
         let polled = self.views.borrow().volume.epoch;
         let last_start = Epoch(self.context.cluster.began_anew());
         self.epoch().max(polled).max(last_start)
+    }
+
+    fn tail_epoch(&self) -> Epoch {
+        self.views.borrow().tail.log.epoch
     }
 }

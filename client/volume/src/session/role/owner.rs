@@ -341,19 +341,21 @@ impl Session {
             }
             _ => MayDiscard::NotRequired,
         };
-        let log = self
-            .following
-            .follower
-            .lock()
-            .await
-            .take_over(view, (self.terms.client, epoch), may_discard)
-            .await?;
+        let mut follower = self.following.follower.lock().await;
+        let log = follower.read_left_tail(view, may_discard).await?;
         let is_whole = log.segments.len() == view.tail.log.segments.len();
-        if !is_whole && !has_whole_tail {
+        let is_discarded = !is_whole && !has_whole_tail;
+        // A state directory has all of its own tail, unless it was restored, as the owner's decision suggests.
+        let is_foreign = view.tail.log.writer != Some(self.terms.client);
+        let loses_tail = is_discarded && (is_foreign || may_discard == MayDiscard::Everything);
+        self.suspend_grants_before_loss(&view.tail.log, loses_tail)
+            .await
+            .map_err(MountError::metad("suspend public access before a takeover"))?;
+        let writer = (self.terms.client, epoch);
+        let log = follower.take_over(view, log, writer).await?;
+        drop(follower);
+        if is_discarded {
             tracing::warn!("{}", crate::tail::TAIL_DISCARDED);
-            if view.tail.log.writer != Some(self.terms.client) {
-                self.suspend_grants_after_loss().await;
-            }
         }
         let since = view
             .tail
