@@ -181,9 +181,12 @@ impl Copied {
         }
         let lease = verified?;
         let remove = || self.remove_names(lease, users);
+        let links = self.original.nlink();
         match &users.removals {
             // A name outside of the source keeps the file, and all that is saved into it.
-            Some(watch) if self.original.nlink() == self.names.len() as u64 => {
+            Some(watch)
+                if links == self.names.len() as u64 && (links == 1 || watch.knows_links) =>
+            {
                 watch.remove(&self.names[0], remove)
             }
             _ => remove(),

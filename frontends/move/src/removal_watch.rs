@@ -24,14 +24,17 @@ pub(super) struct RemovalWatch {
     /// One file is watched at a time, so that no thread reads the event of another one.
     events: Mutex<OwnedFd>,
     survivor: OnceLock<MovedName>,
+    /// Whether the kernel has one inode for all hard links of a file. Through FUSE, it may have one for each.
+    pub(super) knows_links: bool,
 }
 
 impl RemovalWatch {
-    pub(super) fn new() -> io::Result<Self> {
+    pub(super) fn new(knows_links: bool) -> io::Result<Self> {
         let events = inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK)?;
         Ok(Self {
             events: Mutex::new(events),
             survivor: OnceLock::new(),
+            knows_links,
         })
     }
 

@@ -88,7 +88,7 @@ impl SourceTree {
         };
         let mut users = FileUsers::new(&root, leases)?;
         if !assume_idle && !is_view && !sees_all_processes() {
-            users.removals = Some(RemovalWatch::new().context(
+            users.removals = Some(RemovalWatch::new(!kind.starts_with("fuse")).context(
                 "this command does not see all processes, and cannot watch the files instead; raise \
                  fs.inotify.max_user_instances, or stop all containers that use the files and add --assume-idle",
             )?);
