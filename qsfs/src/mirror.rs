@@ -240,6 +240,9 @@ pub(crate) async fn run(arguments: MirrorArguments, cluster: &ClusterChoice) -> 
     let copied = stop
         .run_until_cancelled(with_progress(copier.copy_once(), &shown))
         .await;
+    if matches!(copied, Some(Err(_))) && shown.report().emptied_ms > 0 {
+        notice("the mirror has lost states, so it deletes nothing until one run has --create");
+    }
     let summary = copied
         .context("interrupted; the same command continues the copy")?
         .map_err(failure)?;

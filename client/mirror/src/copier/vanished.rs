@@ -20,7 +20,10 @@ impl Copier {
 
     fn lacks_states(&self, catalog: &Catalog) -> bool {
         let report = self.reporter.current();
-        let is_counted = report.states > 0;
+        // The count is outdated if the mirror has been continued at another path.
+        let newest = self.holdings.newest.as_ref();
+        let is_counted =
+            report.states > 0 && newest.is_none_or(|state| state.head().0 <= report.head);
         if is_counted && catalog.states.len() as u64 >= report.states {
             return false;
         }

@@ -48,8 +48,8 @@ fn texts(head: u64, report: &MirrorReport, now_ms: u64) -> Vec<(FindingKind, Str
     }
     if report.emptied_ms > 0 {
         let text = format!(
-            "had lost states on {} that no copier has deleted. Find out what has deleted them; running `qsfs mirror` \
-             once with --create ends this finding",
+            "had lost states on {} that no copier has deleted. Restore their files if you can. Then run \
+             `qsfs mirror` once with --create, which ends this finding and lets it delete again",
             qsfs_proto::clock::format_utc(report.emptied_ms)
         );
         found.push((FindingKind::MirrorDamaged, text));
