@@ -19,6 +19,9 @@ use std::path::{Path, PathBuf};
 
 const DEFAULT_VOLUME: &str = "files";
 
+const SURVIVE_IS_NOT_APPLIED: &str =
+    "--survive applies only to a new volume; `qsfs volume set` changes an existing one";
+
 /// Sets up the first machine of a cluster. Without systemd, it then runs the processes until a signal comes.
 pub async fn init(
     request: InitRequest,
@@ -55,7 +58,6 @@ pub async fn init(
                 Ok(kit)
             }
         };
-        warn_of_unmet_survive(setup, &admin, request.survive.unwrap_or_default()).await;
         // A further attempt must not undo what the owner has set since the first one.
         let is_open =
             |ms: &u64| !setup.saved.is_set_up() || setup.machine.volume().retain_ms != Some(*ms);
@@ -176,6 +178,9 @@ fn check_survive(setup: &Setup, request: &InitRequest) -> anyhow::Result<()> {
         return Ok(());
     };
     let machine = &setup.machine;
+    if machine.volume().id.is_some() {
+        setup.frontend.notice(SURVIVE_IS_NOT_APPLIED);
+    }
     if machine.metad_exists() {
         return Ok(());
     }
@@ -190,29 +195,6 @@ fn check_survive(setup: &Setup, request: &InitRequest) -> anyhow::Result<()> {
         "--survive disk={disks} needs more than {disks} disks; give each of them with --disk"
     );
     Ok(())
-}
-
-/// Warns if the volume demands less than `--survive`. A container repeats that option at each start, so it is not
-/// applied to an existing volume, and a cluster that does not answer is no reason to fail.
-async fn warn_of_unmet_survive(setup: &Setup, admin: &ClusterConnection, survive: SurviveOption) {
-    let is_given = survive.disks.is_some() || survive.losses.is_some();
-    let Some(id) = setup.machine.volume().id.filter(|_| is_given) else {
-        return;
-    };
-    let client = admin.client();
-    let policy = async { client.policy_of(&client.volume_by_id(id).await?).await };
-    let losses = survive.losses.unwrap_or_default();
-    if policy.await.is_ok_and(|policy| {
-        policy.survive_disks < survive.disks.unwrap_or_default()
-            || policy.survive_locations < losses.locations
-            || policy.survive_nodes < losses.nodes
-    }) {
-        let name = setup.machine.volume_name();
-        setup.frontend.notice(&format!(
-            "warning: volume {name} does not have this --survive, which applies only to a new volume; give the option \
-             to `qsfs volume set {name}`"
-        ));
-    }
 }
 
 /// Reads `--kit` on a machine that has its volume, as after a rotation of the key at another home.
@@ -382,6 +364,9 @@ async fn find_or_create_volume(
     if let Ok(kit) = RecoveryKit::load(&path)
         && volumes.iter().any(|volume| volume.id == kit.volume_id)
     {
+        if survive.disks.is_some() || survive.losses.is_some() {
+            setup.frontend.notice(SURVIVE_IS_NOT_APPLIED);
+        }
         return Ok(kit);
     }
     let is_unfinished = !is_first || !setup.saved.is_set_up();

@@ -207,7 +207,10 @@ pub(super) fn a_repeated_command_undoes_no_later_change(owner: &mut Owner) -> Ve
 
     owner.mount_new_disk(NAS);
     init_again(owner, &format!("{options} --survive disk=2"))?;
-    ensure_has(&owner.household.log(NAS), &["does not have this --survive"])?;
+    ensure_has(
+        &owner.household.log(NAS),
+        &["--survive applies only to a new"],
+    )?;
     ensure(retention(owner)? == before, "the retention stays")?;
     let agent = fs::read_to_string(owner.household.path(NAS, "/var/lib/qsfs/agent/agent.toml"));
     ensure_has(&agent.unwrap_or_default(), &["05:00"])?;
