@@ -67,6 +67,9 @@ const URGENT_SHARE: u32 = 2;
 const MANY_DATAFILES: usize = 10_000;
 /// After this time a rewrite ends, so that the datafiles that it has emptied are released. Slow scans extend the time.
 const REWRITE_TIME: Duration = Duration::from_secs(15);
+/// The room that a rewrite has released is back after this time. If there still is none at the policy, only a copy
+/// below the policy can make some.
+const SAFE_ROOM_WAIT: Duration = Duration::from_secs(120);
 /// Time for which compaction skips a datafile that could not be read or copied.
 const LEFT_ALONE_FOR: Duration = Duration::from_secs(600);
 /// A scan that is expected to take longer than this is not run while a caller waits.
@@ -128,6 +131,8 @@ struct Pace {
     audit_from: DatafileId,
     /// When programs were last found to have written much, and the total of written bytes at that time.
     last_writing: Option<(Instant, u64)>,
+    /// Since when nothing was copied, and the room at the policy has been less than a datafile.
+    short_since: Option<Instant>,
 }
 
 /// Rewrites datafiles that are mostly dead, and confirms by a scan which datafiles may be released.
@@ -238,21 +243,44 @@ impl Compaction {
         let pressure = self.pressure();
         self.audit_if_due(cancelled)?;
         let begun = Instant::now();
-        let copy_bytes_max = self.volume_store.copy_bytes_max();
-        let chosen = match self.may_copy() {
-            true => self.choose(pressure, copy_bytes_max)?,
-            false => Vec::new(),
-        };
+        let mut copy_bytes_max = self.safe_copy_bytes_max();
+        let mut chosen = Vec::new();
+        if self.may_copy() {
+            chosen = self.choose(pressure, copy_bytes_max)?;
+            if chosen.is_empty() && self.has_waited_for_safe_room() {
+                let datafile_bytes = self.local.settings().datafile_bytes;
+                copy_bytes_max = self.volume_store.copy_bytes_max().min(datafile_bytes);
+                chosen = self.choose(pressure, copy_bytes_max)?;
+            }
+        }
         let last_scan = self.pace.lock().last_scan;
         let none_dead = self.committed.unconfirmed()?.is_empty();
         self.pace.lock().last_look = Some(TimedWork::since(begun));
         let mut is_worth_sealing = false;
         if (!chosen.is_empty() || !none_dead) && self.may_scan(last_scan, SCAN_SHARE) {
             let (references, unused_bytes) = self.scan(chosen, cancelled)?;
-            is_worth_sealing = self.copy_and_relocate(references.into_copies(), cancelled)?
-                || self.is_worth_a_journal(unused_bytes);
+            is_worth_sealing =
+                self.copy_and_relocate(references.into_copies(), copy_bytes_max, cancelled)?
+                    || self.is_worth_a_journal(unused_bytes);
         }
         Ok(self.join_if_due(cancelled)? || is_worth_sealing)
+    }
+
+    /// Returns how many bytes one rewrite may copy without going below the policy.
+    pub(crate) fn safe_copy_bytes_max(&self) -> u64 {
+        let safe_bytes = self.volume_store.room_for_safe_copies();
+        let safe_bytes = safe_bytes.map_or(u64::MAX, |bytes| {
+            bytes.saturating_sub(self.local.unpushed_bytes())
+        });
+        self.volume_store.copy_bytes_max().min(safe_bytes)
+    }
+
+    fn has_waited_for_safe_room(&self) -> bool {
+        let room = self.volume_store.room_for_safe_copies();
+        let is_short = room.is_some_and(|bytes| bytes < self.local.settings().datafile_bytes);
+        let since = &mut self.pace.lock().short_since;
+        *since = is_short.then(|| since.unwrap_or_else(Instant::now));
+        since.is_some_and(|since| since.elapsed() >= SAFE_ROOM_WAIT)
     }
 
     /// Whether the push queue and the limit allow the next copies.
@@ -264,11 +292,13 @@ impl Compaction {
     fn copy_and_relocate(
         &self,
         copies: Vec<PlannedCopy>,
+        bytes_max: u64,
         cancelled: &CancellationToken,
     ) -> Result<bool, CompactionError> {
         let bytes = self
             .volume_store
             .copy_bytes_max()
+            .min(bytes_max)
             .min(copies.iter().map(|copy| copy.bytes).sum());
         let claim = self.volume_store.claim_for_copies(bytes);
         let Some(claim) = claim.filter(|_| !copies.is_empty()) else {
@@ -276,6 +306,7 @@ impl Compaction {
         };
         let time = REWRITE_TIME.max(self.expected_scan() * self.share(SCAN_SHARE));
         self.rewrite(copies, None, claim, Instant::now() + time, cancelled)?;
+        self.pace.lock().short_since = None;
         self.confirm_unused()?;
         Ok(true)
     }

@@ -275,27 +275,23 @@ impl VolumeStore {
         let room = self.room_for_copies();
         room.left_bytes
             .min(room.reserve_bytes.max(room.left_bytes / COPIED_PART))
-            .min(self.room_for_safe_copies().unwrap_or(u64::MAX))
     }
 
-    /// Returns how many bytes of copies get the full policy now. Uneven disks would take more, and old files would then
-    /// depend on the larger home. Returns `None` if waiting for such room would not help, or would stop the writes.
-    fn room_for_safe_copies(&self) -> Option<u64> {
+    /// Returns how many bytes of copies get the full policy, before the unpushed data has taken its part. Uneven disks
+    /// would take more, and old files would then depend on the larger home. Returns `None` if no copy can get the
+    /// policy, or if writes would stop unless compaction goes on.
+    pub(crate) fn room_for_safe_copies(&self) -> Option<u64> {
         if self.space()?.is_nearly_full() || self.is_any_location_absent() {
             return None;
         }
         let policy = *self.policy.lock();
-        let soon = self.backends.shares(&policy);
-        let whole = VolumeSpace {
-            total_bytes: soon.total_bytes(),
-            left_bytes: soon.free_bytes(),
+        let shares = self.backends.shares_after(&policy, &BTreeMap::new());
+        let room = VolumeSpace {
+            total_bytes: Some(shares.total_bytes()).filter(|bytes| *bytes > 0)?,
+            left_bytes: shares.free_bytes(),
         };
-        let journal_bytes =
-            whole.reserve_bytes(self.local.settings().datafile_bytes) / JOURNAL_PART;
-        let now = self.backends.shares_after(&policy, &BTreeMap::new());
-        let taken_bytes = self.local.unpushed_bytes() + journal_bytes;
-        (whole.left_bytes >= journal_bytes + self.local.usual_datafile_bytes())
-            .then(|| now.free_bytes().saturating_sub(taken_bytes))
+        let reserve_bytes = room.reserve_bytes(self.local.settings().datafile_bytes);
+        Some(room.left_bytes.saturating_sub(reserve_bytes / JOURNAL_PART))
     }
 
     /// Reserves space for copies, so that writes cannot take it. Returns `None` if the space is not available.

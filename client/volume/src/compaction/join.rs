@@ -117,7 +117,8 @@ impl Compaction {
         let scattered = fragments
             .iter()
             .filter(|fragment| !fragment.is_contiguous());
-        self.copy_and_relocate(scattered.flat_map(copies_of).collect(), cancelled)?;
+        let copies = scattered.flat_map(copies_of).collect();
+        self.copy_and_relocate(copies, self.safe_copy_bytes_max(), cancelled)?;
         for fragment in &fragments {
             if cancelled.is_cancelled() {
                 return Err(CompactionError::Cancelled);
@@ -133,7 +134,7 @@ impl Compaction {
         &self,
         cancelled: &CancellationToken,
     ) -> Result<(Vec<Fragment>, bool), CompactionError> {
-        let mut bytes_left = self.volume_store.copy_bytes_max();
+        let mut bytes_left = self.safe_copy_bytes_max();
         let mut extents_left = JOINED_EXTENTS_MAX;
         let mut found = Vec::new();
         let mut is_behind = false;

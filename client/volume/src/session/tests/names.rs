@@ -113,11 +113,10 @@ async fn a_write_waits_for_the_room_of_deleted_data_at_the_smaller_home() {
     report(128, 100).await;
     assert!(waits(100 * MIB));
     // The copies of compaction went below the policy in the same way.
-    assert!((1..=256 * MIB).contains(&store.copy_bytes_max()));
+    let compaction = &session.mount.compaction;
+    assert!((1..=256 * MIB).contains(&compaction.safe_copy_bytes_max()));
     report(0, 100).await;
-    assert_eq!(store.copy_bytes_max(), 0);
-    report(0, 0).await;
-    assert!(store.copy_bytes_max() > 0, "only copies can make room");
+    assert_eq!(compaction.safe_copy_bytes_max(), 0);
     report(228, 0).await;
     assert!(!waits(150 * MIB));
     report(128, 0).await;
