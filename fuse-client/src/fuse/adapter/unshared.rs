@@ -231,6 +231,10 @@ impl MountKind for Unshared {
             return Err(NOT_OPENED);
         }
         self.filesystem.check_open(ino(file), flags.0)?;
+        // The kernel appends at the size that it was shown, which is wrong for an empty incomplete file.
+        if flags.0 & libc::O_APPEND != 0 && self.filesystem.getattr(ino(file))?.size == 0 {
+            self.filesystem.check_whole(ino(file))?;
+        }
         self.outlast_follower_sizes(flags).await?;
         let found = self.filesystem.open(ino(file))?;
         let is_tracked = self.parts.opened.insert(file.0);
