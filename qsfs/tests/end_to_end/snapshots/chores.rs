@@ -150,7 +150,8 @@ fn a_deleted_file_is_found_by_a_part_of_its_name_on_every_kind_of_mount() {
 /// After 80 MiB were deleted, every snapshot showed `UNIQUE 0 B`, and nothing said which of them had to go.
 #[test]
 fn the_snapshots_that_must_go_are_named_and_free_what_was_announced() {
-    let Some(cluster) = patient_cluster("--datafile-size 1MiB") else {
+    // A push in the middle of a file would mix it with others in its datafiles, and compaction leaves some dead bytes.
+    let Some(cluster) = patient_cluster("--datafile-size 1MiB --push-interval 15m") else {
         return;
     };
     cluster.stop_snapshot_schedule();
@@ -216,6 +217,7 @@ fn the_snapshots_that_must_go_are_named_and_free_what_was_announced() {
     );
     assert_eq!(shell(root, "ls .snapshots"), "c\nd\nheld\n");
     wait_for("the announced space", || {
+        cluster.sync();
         let freed = before.saturating_sub(cluster.volume()?.bytes);
         holds(freed.abs_diff(6 * MIB) < MIB / 4, format!("{freed} bytes"))
     });
