@@ -15,6 +15,11 @@ const NAME_CONTEXT: &str = "QSFS 2026-12-30 v1 name of an access rule";
 /// tail. A takeover may lose the beginning of its term too, so the journal cannot tell that.
 const EARLY_SUBJECT: &str = "early answers";
 
+/// metad has room for a rule with this prefix even if the volume has reached its limit.
+fn early_rule(epoch: Epoch) -> String {
+    format!("back-after-{epoch}")
+}
+
 impl Session {
     /// A certificate without the key of the volume can name no rule. The first key is in every kit, whatever was
     /// rotated or rolled back.
@@ -50,7 +55,7 @@ impl Session {
             Era::begin(self).await?;
         }
         if self.filesystem.is_shared() && !self.terms.answers_from_tail {
-            let own = Secret(self.epoch().to_string());
+            let own = Secret(early_rule(self.epoch()));
             self.set(EARLY_SUBJECT, own).await?;
         }
         Ok(())
@@ -63,7 +68,7 @@ impl Session {
             return Ok(false);
         }
         let rules = self.get(&[EARLY_SUBJECT.to_owned()]).await?;
-        Ok(rules.iter().any(|rule| rule.0 == epoch.to_string()))
+        Ok(rules.iter().any(|rule| rule.0 == early_rule(epoch)))
     }
 }
 

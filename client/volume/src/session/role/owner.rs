@@ -329,10 +329,9 @@ impl Session {
         let has_whole_tail = std::mem::take(&mut self.role_state().has_whole_tail);
         // At a home, the option means the tail that the mount finds at its start, and not those of later takeovers.
         let is_meant = self.terms.home.is_none() || epoch == self.volume.epoch;
+        let is_given_up = self.terms.tail.discard_unreadable && is_meant && !has_whole_tail;
         let may_discard = match self.terms.tail {
-            options if (options.discard_unreadable && is_meant) || has_whole_tail => {
-                MayDiscard::Everything
-            }
+            _ if is_given_up || has_whole_tail => MayDiscard::Everything,
             // The owner has chosen to go back to a safe state, whose tail the agents may have deleted long ago.
             _ if self.rollbacks.has_begun(view.tail.log.epoch) => MayDiscard::NotRequired,
             // Only a person may decide to lose data.
@@ -345,9 +344,12 @@ impl Session {
         let log = follower.read_left_tail(view, may_discard).await?;
         let is_whole = log.segments.len() == view.tail.log.segments.len();
         let is_discarded = !is_whole && !has_whole_tail;
-        // A state directory has all of its own tail, unless it was restored, as the owner's decision suggests.
-        let is_foreign = view.tail.log.writer != Some(self.terms.client);
-        let loses_tail = is_discarded && (is_foreign || may_discard == MayDiscard::Everything);
+        // A state directory has all of its own tail, and need not read it. But it may be restored if the owner says
+        // that the tail is to be given up.
+        let loses_tail = match view.tail.log.writer == Some(self.terms.client) {
+            true => is_given_up && !view.tail.log.segments.is_empty(),
+            false => is_discarded,
+        };
         self.suspend_grants_before_loss(&view.tail.log, loses_tail)
             .await
             .map_err(MountError::metad("suspend public access before a takeover"))?;
