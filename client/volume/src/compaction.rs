@@ -131,7 +131,7 @@ struct Pace {
     audit_from: DatafileId,
     /// When programs were last found to have written much, and the total of written bytes at that time.
     last_writing: Option<(Instant, u64)>,
-    /// Since when nothing was copied, and the room at the policy has been less than a datafile.
+    /// Since when no copy has fitted into the room at the policy, and that has been less than a datafile.
     short_since: Option<Instant>,
 }
 
@@ -247,9 +247,10 @@ impl Compaction {
         let mut chosen = Vec::new();
         if self.may_copy() {
             chosen = self.choose(pressure, copy_bytes_max)?;
-            if chosen.is_empty() && self.has_waited_for_safe_room() {
-                let datafile_bytes = self.local.settings().datafile_bytes;
-                copy_bytes_max = self.volume_store.copy_bytes_max().min(datafile_bytes);
+            if !chosen.is_empty() {
+                self.pace.lock().short_since = None;
+            } else if self.has_waited_for_safe_room() {
+                copy_bytes_max = self.volume_store.copy_bytes_max();
                 chosen = self.choose(pressure, copy_bytes_max)?;
             }
         }
@@ -306,7 +307,6 @@ impl Compaction {
         };
         let time = REWRITE_TIME.max(self.expected_scan() * self.share(SCAN_SHARE));
         self.rewrite(copies, None, claim, Instant::now() + time, cancelled)?;
-        self.pace.lock().short_since = None;
         self.confirm_unused()?;
         Ok(true)
     }
