@@ -1,7 +1,7 @@
 //! The HTML of the web page. It has no scripts, and the templates escape every text.
 
 use crate::history::{ChartSample, DAY_MS, SAMPLE_INTERVAL};
-use maud::{DOCTYPE, Markup, html};
+use maud::{DOCTYPE, Html, html};
 use qsfs_admin::answers::{self, WhoIsTold};
 use qsfs_admin::internal::HomeCopy;
 use qsfs_admin::internal::{mirror_details, mirror_state};
@@ -13,7 +13,7 @@ use qsfs_proto::status::{BackendState, BackendStatus, Status, VolumeStatus};
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
-fn document(title: &str, body: &Markup) -> String {
+fn document(title: &str, body: &Html) -> String {
     let page = html! {
         (DOCTYPE)
         html lang="en" {
@@ -34,7 +34,7 @@ fn document(title: &str, body: &Markup) -> String {
 }
 
 /// Renders a message, and formats the commands between backticks as code.
-fn message(text: &str) -> Markup {
+fn message(text: &str) -> Html {
     html! {
         @for (position, part) in text.split('`').enumerate() {
             @if position % 2 == 1 { code { (part) } } @else { (part) }
@@ -85,7 +85,7 @@ pub(crate) fn overview(facts: &PageFacts, samples: &[ChartSample]) -> String {
     document(&format!("QSFS: {}", status.verdict.as_str()), &body)
 }
 
-fn questions(facts: &PageFacts) -> Markup {
+fn questions(facts: &PageFacts) -> Html {
     let status = &facts.status;
     let copy = facts.copy.as_ref();
     let (alarm, safety) = match copy {
@@ -115,7 +115,7 @@ fn questions(facts: &PageFacts) -> Markup {
     }
 }
 
-fn events(events: &[AuditEvent]) -> Markup {
+fn events(events: &[AuditEvent]) -> Html {
     html! {
         @if !events.is_empty() {
             h2 { "What has happened lately?" }
@@ -129,7 +129,7 @@ fn events(events: &[AuditEvent]) -> Markup {
     }
 }
 
-fn problems(status: &Status) -> Markup {
+fn problems(status: &Status) -> Html {
     html! {
         @if !status.findings.is_empty() { h2 { "Problems" } }
         @for finding in &status.findings {
@@ -144,7 +144,7 @@ fn problems(status: &Status) -> Markup {
     }
 }
 
-fn volumes(status: &Status) -> Markup {
+fn volumes(status: &Status) -> Html {
     html! {
         @if status.volumes.is_empty() { p.card { (message("None yet: `qsfs volume create` makes one.")) } }
         @for volume in &status.volumes {
@@ -181,7 +181,7 @@ fn volumes(status: &Status) -> Markup {
     }
 }
 
-fn mirrors(volume: &VolumeStatus) -> Markup {
+fn mirrors(volume: &VolumeStatus) -> Html {
     html! {
         @if !volume.mirrors.is_empty() { h4 { "Mirrors" } }
         @for mirror in &volume.mirrors {
@@ -197,7 +197,7 @@ fn mirrors(volume: &VolumeStatus) -> Markup {
     }
 }
 
-fn shared_mounts(volume: &VolumeStatus) -> Markup {
+fn shared_mounts(volume: &VolumeStatus) -> Html {
     html! {
         @if !volume.shared_mounts.is_empty() { h4 { "Shared mounts" } }
         @for mount in &volume.shared_mounts {
@@ -211,7 +211,7 @@ fn shared_mounts(volume: &VolumeStatus) -> Markup {
     }
 }
 
-fn storage(status: &Status) -> Markup {
+fn storage(status: &Status) -> Html {
     let mut locations = BTreeMap::<&str, BTreeMap<&str, Vec<&BackendStatus>>>::new();
     for backend in status
         .backends
@@ -256,7 +256,7 @@ fn chart(
     samples: &[ChartSample],
     value: fn(&ChartSample) -> u64,
     show: fn(u64) -> String,
-) -> Markup {
+) -> Html {
     let (now_ms, now) = samples
         .last()
         .map_or((0, 0), |last| (last.at_ms, value(last)));
