@@ -330,7 +330,7 @@ fn a_standby_takes_over_while_it_fetches_a_checkpoint() {
     // The journals stay just below the size at which a checkpoint is due.
     add_files(0..550);
     wait_for("the standby to have all journals", || {
-        let list = |client: &ClientMachine| shell(&client.state, "ls datafiles/*.meta.pushed");
+        let list = |client: &ClientMachine| shell(&client.state, "echo datafiles/*.meta.pushed");
         holds(list(&standby) == list(&writer), list(&standby))
     });
     // At this rate, the checkpoint takes more than four minutes.
