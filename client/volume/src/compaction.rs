@@ -278,7 +278,9 @@ impl Compaction {
 
     fn has_waited_for_safe_room(&self) -> bool {
         let room = self.volume_store.room_for_safe_copies();
-        let is_short = room.is_some_and(|bytes| bytes < self.local.settings().datafile_bytes);
+        // Copies release their originals only once they are pushed, which takes long on a slow link.
+        let is_short = room.is_some_and(|bytes| bytes < self.local.settings().datafile_bytes)
+            && !self.local.has_queued_copies();
         let since = &mut self.pace.lock().short_since;
         *since = is_short.then(|| since.unwrap_or_else(Instant::now));
         since.is_some_and(|since| since.elapsed() >= SAFE_ROOM_WAIT)

@@ -49,6 +49,11 @@ impl LocalStore {
         self.catalog.unpushed(false).bytes
     }
 
+    /// Returns whether sealed copies wait to be pushed.
+    pub(crate) fn has_queued_copies(&self) -> bool {
+        self.catalog.unpushed(true).bytes > self.queued_bytes()
+    }
+
     /// Returns whether compaction must wait: a copy is still open, or copies are more than half of the bytes that wait
     /// to be pushed. So compaction gets at most half of the link.
     pub(crate) fn copies_must_wait(&self) -> bool {
