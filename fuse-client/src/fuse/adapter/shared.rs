@@ -245,11 +245,11 @@ impl MountKind for Shared {
         Ok((found, ttl))
     }
 
-    /// The kernel needs the attributes of a directory for every path, and gets them anew with every lookup.
     fn attr(&self, file: &Attributes) -> FileAttr {
         refusable_attr(file, || self.mount.check_listing_whole(file.ino).is_err())
     }
 
+    /// The kernel needs the attributes of a directory for every path, and gets them anew with every lookup.
     fn attribute_ttl(&self, node: INodeNo, file: &Attributes) -> Duration {
         let node = NodeId(node.0);
         let may_cache = file.kind() == libc::S_IFDIR
