@@ -258,7 +258,8 @@ findings! {
         meaning: "A mirror has lost objects, or has returned wrong bytes. The copier uploads again what the volume \
             still has. Earlier states that need other objects lack some files until they expire.",
         advice: "Run `qsfs mirror VOLUME TARGET --check=all`. Replace a disk that has damaged objects. In a bucket, \
-            remove every lifecycle rule that expires current objects.",
+            remove every lifecycle rule that expires current objects. If states are missing, restore their files, or \
+            accept their loss with one run that has `--create`.",
     }
     MirrorShrunk {
         name: "MIRROR_SHRUNK",
