@@ -328,6 +328,17 @@ fn verdict(
              and with a new directory for --to"
         );
         (ErrorKind::DataUnavailable, text)
+    } else if report.unsent > 0 {
+        let mut text = format!(
+            "{list} lists {} of which a mount with --write-behind had sent only a part. What has arrived of a file \
+             has a name that ends in .qsfs-incomplete. The rest may be in a later state, or on that machine, where \
+             `qsfs cache export` gets it",
+            counted(report.unsent, "path")
+        );
+        if let others @ 1.. = report.problem_count - report.unsent {
+            text += &format!(". The list also has {}", counted(others, "other problem"));
+        }
+        (ErrorKind::FindingsRemain, text)
     } else if report.unsupported == report.problem_count {
         let text = format!(
             "the contents of all files have arrived, but {list} lists {} that the target cannot hold as the volume \
@@ -386,6 +397,7 @@ fn report_json(mut shown: Value, report: &ExtractReport) -> Value {
         ("directories", report.directories),
         ("incomplete_files", report.incomplete),
         ("outdated_files", report.outdated),
+        ("unsent_files", report.unsent),
         ("files_from_complete_state", report.from_complete_state),
         ("problem_count", report.problem_count),
         ("without_owner", report.without_owner),

@@ -150,6 +150,8 @@ pub struct ExtractReport {
     pub incomplete: u64,
     /// The number of files of which the target has an earlier version, or may have.
     pub outdated: u64,
+    /// The number of files and directories of which the volume itself has only a part.
+    pub unsent: u64,
     /// If files could not be read: the newest complete state, if there is one, or why the search has failed.
     pub complete_state: Option<Result<CompleteState, String>>,
     /// The number of files that were taken from the complete state, outdated or not.
@@ -215,6 +217,7 @@ impl Reporter {
             fault,
             FileFault::Incomplete { .. } | FileFault::LinkToIncomplete(_) | FileFault::Patched
         ));
+        report.unsent += u64::from(fault == FileFault::Unsent);
         report.unsupported += u64::from(matches!(
             fault,
             FileFault::Renamed(_)

@@ -366,7 +366,12 @@ fn assert_commands_report_parts(cluster: &DevCluster) {
         .code_is(3);
     assert_has(
         &(extracted.stdout + &extracted.stderr),
-        &["tree/large: incomplete", "tree/below: incomplete"],
+        &[
+            "tree/large: incomplete",
+            "tree/below: incomplete",
+            "lists 4 paths",
+            "qsfs cache export",
+        ],
     );
     assert_eq!(
         shell(cluster.base(), "cd extracted; find tree -type f | sort"),
