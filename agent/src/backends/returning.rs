@@ -70,7 +70,7 @@ impl ReturningDisk {
             path: dir.to_owned(),
             reason: format!("its file {MARKER_FILE} cannot be read: {error}"),
         })?;
-        let marker = marker.ok_or_else(|| AgentError::BackendNotEmpty(dir.to_owned()))?;
+        let marker = marker.ok_or_else(|| refuse_contents(dir))?;
         if marker.cluster != cluster {
             return Err(AgentError::OtherCluster {
                 path: dir.to_owned(),
@@ -291,6 +291,22 @@ impl ReturningDisk {
             path: self.dir.clone(),
             reason,
         }
+    }
+}
+
+/// `qsfs init` and `qsfs backend replace` put a backend into a subdirectory, so its owner may name the whole disk.
+fn refuse_contents(dir: &Path) -> AgentError {
+    let entries = fs::read_dir(dir).into_iter().flatten().flatten();
+    let paths = entries.map(|entry| entry.path());
+    match paths.filter(|path| path.join(MARKER_FILE).exists()).min() {
+        Some(inner) => AgentError::Backend {
+            path: dir.to_owned(),
+            reason: format!(
+                "it contains the backend {}; give that directory to take the backend back",
+                inner.display()
+            ),
+        },
+        None => AgentError::BackendNotEmpty(dir.to_owned()),
     }
 }
 

@@ -5,9 +5,14 @@
 
 # join_agent MACHINE LOCATION: repeats the command of the set-up.
 join_agent() {
+  local disk inner=()
+  # `qsfs backend replace` has put its backend into a subdirectory.
+  for disk in /disks/a /disks/b; do
+    ! on "$1" "[ -d $disk/qsfs ]" || inner+=("$disk=" "$disk/qsfs=")
+  done
   documented m1 'qsfs --local-admin token create --role agent > agent.token'
   documented "$1" 'qsfs agent join TOKEN --location ams --backend /disks/a=4TiB --backend /disks/b=4TiB --no-serve' \
-    ams "$2" 4TiB 1GiB TOKEN "$(on m1 'cat agent.token')"
+    ams "$2" 4TiB 1GiB "${inner[@]}" TOKEN "$(on m1 'cat agent.token')"
   documented "$1" 'systemctl enable --now qsfs-agent'
 }
 

@@ -159,6 +159,11 @@ fn disks_return_under_their_ids_and_a_copy_is_never_a_second_backend() {
         .fails_naming(&["a copy of backend 4"]);
     test.shell("cmp copy/qsfs-backend.toml a3-disk1/qsfs-backend.toml");
 
+    eprintln!("-- the refusal of a whole disk names the backend on it");
+    test.shell("mkdir disk && cp -a copy disk/qsfs");
+    test.join("a4", "fra/a4", "disk")
+        .fails_naming(&["contains the backend", "disk/qsfs;"]);
+
     eprintln!("-- a token and the name of an absent agent do not give its backend");
     test.0.daemons.stop("a3");
     wait_for("the refusal", || {
