@@ -115,6 +115,26 @@ impl SoakEvent {
         )
     }
 
+    /// Whether the volume may return to an earlier state, or give up a tail, or is recorded as recovered.
+    fn may_suspend_s3(self) -> bool {
+        matches!(
+            self,
+            Self::Crash
+                | Self::Takeover
+                | Self::DrainTail
+                | Self::Revert
+                | Self::Clone
+                | Self::SnapshotRestore
+                | Self::SlowRestore
+                | Self::Restore
+                | Self::RestoreTakeover
+                | Self::RestoreReencoded
+                | Self::Recover
+                | Self::Retention
+                | Self::Authority
+        )
+    }
+
     /// What this machine lacks for such an event.
     pub fn missing_requirement(self) -> Option<&'static str> {
         let restores_snapshot = matches!(self, Self::SnapshotRestore | Self::SlowRestore);
@@ -130,6 +150,9 @@ impl SoakEvent {
     }
 
     pub(super) fn carry_out(self, soak: &mut MixedSoak) -> anyhow::Result<()> {
+        for left in soak.gateway_leftovers.values_mut() {
+            left.may_be_suspended |= self.may_suspend_s3();
+        }
         match self {
             Self::S3 => soak.serve_s3(),
             Self::Shared => soak.share(),

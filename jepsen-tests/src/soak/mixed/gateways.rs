@@ -44,6 +44,8 @@ enum GatewayEnd {
 pub(super) struct GatewayLeftovers {
     key: S3Credentials,
     is_key_removed: bool,
+    /// Whether the volume may have gone back since, which suspends public access and lifecycle rules.
+    pub(super) may_be_suspended: bool,
     /// It has one part, with the bytes of `part_seed`.
     upload: StartedUpload,
     part_seed: u64,
@@ -90,6 +92,7 @@ impl MixedSoak {
         let leftovers = GatewayLeftovers {
             key,
             is_key_removed: false,
+            may_be_suspended: false,
             upload,
             part_seed,
             etags: self.compare_bucket(&client)?,
@@ -241,6 +244,13 @@ impl MixedSoak {
             let mut upload = left.upload.clone();
             client.upload_part(&mut upload, &whole[PART_BYTES..]);
             client.complete_upload(&upload);
+            if left.may_be_suspended {
+                let (name, state) = (&self.name, gateway.state.display());
+                self.qsfs(format_args!(
+                    "s3 confirm {name} --state-dir {state} --apply"
+                ))
+                .ok();
+            }
             let completed = client.get(&format!("{BUCKET}/parts")).ok();
             ensure!(completed.body == whole, "the upload has other bytes");
             let expiration = completed.header("x-amz-expiration");

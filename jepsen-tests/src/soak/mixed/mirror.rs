@@ -37,6 +37,14 @@ impl Drop for SoakMirror {
     }
 }
 
+/// The copier and the schedule of snapshots also record states in which write-behind has not sent everything.
+fn lacks_only_unsent_work(extracted: &CommandOutput) -> bool {
+    let json: Value = serde_json::from_str(&extracted.stdout).unwrap_or_default();
+    let count = |name: &str| json["extraction"][name].as_u64();
+    extracted.code == 3
+        && count("unsent_files").is_some_and(|unsent| Some(unsent) == count("problem_count"))
+}
+
 impl MixedSoak {
     pub(super) fn note_kit(&mut self) {
         if !self.mirror.kits.contains(&self.kit) {
@@ -101,15 +109,16 @@ impl MixedSoak {
             let is_complete = self.mirror.kits.iter().rev().any(|kit| {
                 let _ = fs::remove_dir_all(&target);
                 let line = format!("extract --kit {kit} --from ~/mirror --state {number} --to ~/mirrored / .snapshots");
-                let output = self.qsfs(line);
-                failures += &(output.stdout + &output.stderr);
-                output.code == 0
+                let output = self.qsfs(line + " --json");
+                failures += &output.stderr;
+                output.code == 0 || lacks_only_unsent_work(&output)
             });
             ensure!(
                 is_complete,
                 "state {number} of the mirror is incomplete: {failures}"
             );
             if let Some(model) = self.mirror.models.get(&number) {
+                let _ = fs::remove_file(target.join("QSFS-INCOMPLETE.txt"));
                 compare_state(&target, model)
                     .with_context(|| format!("state {number} of the mirror"))?;
             }

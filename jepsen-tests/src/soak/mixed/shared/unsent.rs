@@ -8,8 +8,21 @@ use crate::soak::compare::PROGRAMS_DIRECTORY;
 use crate::wait::{holds, wait_for};
 use anyhow::ensure;
 use std::fs;
-use std::path::PathBuf;
+use std::io;
+use std::path::{Path, PathBuf};
 use std::process::Command;
+
+/// Removes a tree in the way that the manual gives for directories whose names have not all arrived.
+fn remove_incomplete(tree: &Path) -> io::Result<()> {
+    fs::remove_dir_all(tree).or_else(|_| {
+        let mut find = Command::new("find");
+        find.arg(tree)
+            .args("-type d -exec touch -a {} ;".split(' '));
+        // The removal shows whether this has worked.
+        find.output()?;
+        fs::remove_dir_all(tree)
+    })
+}
 
 impl MixedSoak {
     fn work_directory(&self, at: usize) -> PathBuf {
@@ -32,7 +45,7 @@ impl MixedSoak {
         self.strand_a_copy(laptop)?;
         self.overfill(laptop)?;
         self.discard_stranded(laptop);
-        fs::remove_dir_all(self.work_directory(self.writer))?;
+        remove_incomplete(&self.work_directory(self.writer))?;
         self.unmount(laptop);
         self.mount_shared(laptop)?;
         self.find_writer()
@@ -117,7 +130,7 @@ impl MixedSoak {
         });
         let remover = self.choose(&[laptop, self.writer]);
         wait_for("the full directory to be removed", || {
-            fs::remove_dir_all(self.work_directory(remover).join("full"))
+            remove_incomplete(&self.work_directory(remover).join("full"))
         });
         self.qsfs(format_args!(
             "volume set {} --storage-limit 8GiB",
