@@ -33,8 +33,8 @@ jobs:
           persist-credentials: false
       - run: .github/prepare-runner
       - id: list
-        run: tools/release --tag "$TAG" --list | .github/matrix build
-      - run: tools/release --tag "$TAG" build
+        run: tools/release --tag "$TAG" --list | .github/matrix build cross-build
+      - run: tools/release --tag "$TAG" build cross-build
       # An artifact loses the executable bit of its files, but an archive within the artifact keeps it.
       - run: tar -cf target/build.tar target/dist target/release-gate
       - uses: actions/upload-artifact@v7
@@ -47,7 +47,7 @@ jobs:
         uses: actions/upload-artifact@v7
         with:
           name: record-build
-          path: target/release-gate/build.*
+          path: target/release-gate/*build.*
           overwrite: true
 
   part:
