@@ -161,7 +161,7 @@ fn disks_return_under_their_ids_and_a_copy_is_never_a_second_backend() {
 
     eprintln!("-- the refusal of a whole disk names the backend on it");
     test.shell("mkdir disk && cp -a copy disk/qsfs");
-    test.join("a4", "fra/a4", "disk")
+    test.join("a5", "fra/a5", "disk")
         .fails_naming(&["contains the backend", "disk/qsfs;"]);
 
     eprintln!("-- a token and the name of an absent agent do not give its backend");
