@@ -8,6 +8,8 @@ use qsfs_jepsen_tests::wait::holds;
 use qsfs_jepsen_tests::{DevCluster, wait_for};
 use std::fs;
 
+const PUBLISH: &str = "mkdir site; setfattr -n trusted.qsfs.s3.public -v true site";
+
 fn start(options: &str) -> Option<DevCluster> {
     let cluster = dev_cluster(&format!("--push-interval 15m --lease-ttl 3s {options}"))?;
     cluster.run("umount ~/mnt").ok();
@@ -99,17 +101,7 @@ fn the_changes_of_a_leader_that_answers_early_are_kept() {
     assert_eq!(shell(cluster.base(), "cat exported/*/one"), "one\n");
 }
 
-#[test]
-fn the_changes_of_a_leader_are_kept_if_its_tail_was_discarded() {
-    let Some(cluster) = start("--locations 3 --backends 1 --policy 2+1") else {
-        return;
-    };
-    let mut killed = ClientMachine::mount(&cluster, 1, &["--shared"]);
-    let publish = "mkdir site; setfattr -n trusted.qsfs.s3.public -v true site";
-    shell(&killed.dir, publish);
-    cluster.run("sync ~/client-1").ok();
-    write(&killed, "one");
-    kill(&cluster, &mut killed, 1);
+fn lose_tails(cluster: &DevCluster) {
     let locations = ["loc1", "loc2", "loc3"];
     cluster.kill(&locations);
     shell(
@@ -117,12 +109,54 @@ fn the_changes_of_a_leader_are_kept_if_its_tail_was_discarded() {
         "find dev -path \"*/tails/*\" -prune -exec rm -r {} +",
     );
     cluster.start_again(&locations);
+}
+
+fn is_site_suspended(cluster: &DevCluster, writer: &ClientMachine) -> bool {
+    let state = writer.state.display();
+    let suspended = cluster.run(&format!("s3 confirm dev --state-dir {state}"));
+    suspended.ok().stdout.contains("site")
+}
+
+/// A state directory from an image made an object public again, because only the tail knew that it was private.
+#[test]
+fn a_leader_that_cannot_compare_its_changes_with_its_tail_suspends_public_access() {
+    let Some(cluster) = start("--locations 3 --backends 1 --policy 2+1") else {
+        return;
+    };
+    let mut leader = ClientMachine::mount(&cluster, 1, &["--shared"]);
+    shell(&leader.dir, PUBLISH);
+    for (name, is_tail_lost) in [("one", false), ("two", true)] {
+        write(&leader, name);
+        kill(&cluster, &mut leader, 1);
+        if is_tail_lost {
+            lose_tails(&cluster);
+        }
+        leader = ClientMachine::mount(&cluster, 1, &["--shared"]);
+        write(&leader, "later");
+        assert!(leader.dir.join(name).exists());
+        assert_eq!(is_site_suspended(&cluster, &leader), is_tail_lost);
+        assert_eq!(
+            log_of(&leader).contains("the tail cannot be read"),
+            is_tail_lost
+        );
+    }
+}
+
+#[test]
+fn the_changes_of_a_leader_are_kept_if_its_tail_was_discarded() {
+    let Some(cluster) = start("--locations 3 --backends 1 --policy 2+1") else {
+        return;
+    };
+    let mut killed = ClientMachine::mount(&cluster, 1, &["--shared"]);
+    shell(&killed.dir, PUBLISH);
+    cluster.run("sync ~/client-1").ok();
+    write(&killed, "one");
+    kill(&cluster, &mut killed, 1);
+    lose_tails(&cluster);
     let unshared = ClientMachine::mount(&cluster, 2, &["--takeover", "--discard-tail"]);
     assert!(!unshared.dir.join("one").exists());
     // The tail may have ended a public access, which needs no access key.
-    let state = unshared.state.display();
-    let suspended = cluster.run(&format!("s3 confirm dev --state-dir {state}"));
-    assert!(suspended.ok().stdout.contains("site"));
+    assert!(is_site_suspended(&cluster, &unshared));
     cluster.run("umount ~/client-2").ok();
     let _leader = ClientMachine::mount(&cluster, 3, &["--shared"]);
     let _returned = ClientMachine::mount(&cluster, 1, &["--shared"]);

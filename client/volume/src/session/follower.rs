@@ -213,6 +213,18 @@ impl Follower {
         self.context.store.unpushed_bytes() > 0
     }
 
+    /// Whether the tail may go beyond the unpushed changes of the state directory, which is then from an image.
+    pub(super) async fn may_lack_own_tail(&self, log: &TailLog) -> bool {
+        // The start of the session has compared the ends that the log records.
+        let mut open = log.clone();
+        open.segments.retain(|one| one.last_sequence.is_none());
+        let probe = TailReader::new(TailLink::of(&self.context));
+        self.has_unpushed()
+            && !probe
+                .ends_by(&open, self.namespace.applied_sequence())
+                .await
+    }
+
     /// Fails if the follower shows changes that are not in the volume.
     pub(super) fn check(&self) -> Result<(), MountError> {
         Ok(self.receiver().check()?)

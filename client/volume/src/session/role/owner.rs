@@ -344,10 +344,17 @@ impl Session {
         let log = follower.read_left_tail(view, may_discard).await?;
         let is_whole = log.segments.len() == view.tail.log.segments.len();
         let is_discarded = !is_whole && !has_whole_tail;
-        // A state directory has all of its own tail, and need not read it. But it may be restored if the owner says
-        // that the tail is to be given up.
-        let loses_tail = match view.tail.log.writer == Some(self.terms.client) {
-            true => is_given_up && !view.tail.log.segments.is_empty(),
+        // A state directory has all of its own tail, so it does not wait for it. But it may be from an image.
+        let is_own = view.tail.log.writer == Some(self.terms.client);
+        let is_unchecked = is_own && !has_whole_tail && follower.may_lack_own_tail(&log).await;
+        if is_unchecked {
+            tracing::warn!(
+                "the tail cannot be read, so the mount continues with the changes in its state directory. If that \
+                 directory was restored from an image, the changes after the image are lost"
+            );
+        }
+        let loses_tail = match is_own {
+            true => is_unchecked || (is_given_up && !view.tail.log.segments.is_empty()),
             false => is_discarded,
         };
         self.suspend_grants_before_loss(&view.tail.log, loses_tail)
