@@ -95,12 +95,13 @@ impl Copier {
             }
         }
         let text = state.encode(&self.inventory.volume);
+        let newest = self
+            .holdings
+            .catalog
+            .newest()
+            .map_or(0, |state| state.number);
         let file = StateFile {
-            number: self
-                .holdings
-                .catalog
-                .newest()
-                .map_or(1, |newest| newest.number.saturating_add(1)),
+            number: newest.max(self.holdings.lost_number).saturating_add(1),
             time_ms: self.inventory.time_ms / 1_000 * 1_000,
             bytes: self
                 .inventory

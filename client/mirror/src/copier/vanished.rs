@@ -20,28 +20,14 @@ impl Copier {
 
     fn lacks_states(&self, catalog: &Catalog) -> bool {
         let report = self.reporter.current();
-        // The count is outdated if the mirror has been continued at another path.
-        let newest = self.holdings.newest.as_ref();
-        let is_counted =
-            report.states > 0 && newest.is_none_or(|state| state.head().0 <= report.head);
+        let Some(newest) = catalog.newest() else {
+            return report.states > 0;
+        };
+        // Otherwise the count may be that of another disk at this mount point, or from before runs at another path.
+        let is_counted = report.states > 0 && newest.time_ms == report.state_ms;
         if is_counted && catalog.states.len() as u64 >= report.states {
             return false;
         }
-        if catalog.states.is_empty() {
-            return is_counted;
-        }
-        // Another disk that takes turns at this mount point lacks the last state too, but also lacks its journal.
-        let has_last_journal = self
-            .holdings
-            .objects
-            .binary_search_by_key(&report.head, |object| object.id.0)
-            .is_ok();
-        let lacks_last = has_last_journal
-            && self
-                .holdings
-                .newest
-                .as_ref()
-                .is_some_and(|state| state.head().0 < report.head);
         // An expired state is no loss, unless it may have been held.
         let time = self.source.metad.clock().heard_witnessed();
         let first_wanted = time
@@ -50,10 +36,26 @@ impl Copier {
                 catalog.first_unexpired(&time, millis(self.keep()), self.mirror.target.clock())
             })
             .map_or(0, |state| state.number);
-        lacks_last
+        self.lost_newest_states(catalog) > 0
             || catalog
                 .last_unexplained_number()
                 .is_some_and(|number| number > first_wanted)
+    }
+
+    /// Returns how many states are gone after the newest one, at most.
+    pub(super) fn lost_newest_states(&self, catalog: &Catalog) -> u64 {
+        let report = self.reporter.current();
+        // Another disk that takes turns at this mount point lacks the last state too, but also lacks its journal.
+        let has_last_journal = self
+            .holdings
+            .objects
+            .binary_search_by_key(&report.head, |object| object.id.0)
+            .is_ok();
+        let newest = self.holdings.newest.as_ref();
+        match has_last_journal && newest.is_some_and(|state| state.head().0 < report.head) {
+            true => report.states.saturating_sub(catalog.states.len() as u64),
+            false => 0,
+        }
     }
 
     /// Marks the numbers that are missing once these sorted states are deleted. Returns false if there is no room.

@@ -232,7 +232,7 @@ fn states_that_were_deleted_by_hand_are_reported_and_expired_ones_are_not() {
     run("xargs ls < before; mv bin/* other/*/states/; mv other usb");
     cluster.run("mirror dev ~/other --forget").ok();
 
-    // A state in the middle, the oldest one, and the newest one.
+    // A state in the middle, the oldest one, and the newest one, whose number was given to the next state.
     for number in [5, 3, 7] {
         run(&format!("rm usb/*/states/*0000000{number}-2*"));
         cluster
@@ -245,8 +245,14 @@ fn states_that_were_deleted_by_hand_are_reported_and_expired_ones_are_not() {
     }
     assert_eq!(
         state_numbers(&cluster, &format!("{KIT} --from ~/usb")),
-        ["4", "6", "7"]
+        ["4", "6", "8"]
     );
+
+    // The smaller count of the other disk hid a loss.
+    run("mv usb full; mkdir usb; echo more >> mnt/letter");
+    mirror(&cluster, "~/usb --create");
+    run("rm -r usb; mv full usb; rm usb/*/states/*00000006-2*");
+    cluster.run("mirror dev ~/usb").code_is(3);
 }
 
 /// A small file in each datafile kept the volume from shrinking, so the last state with all files expired.
