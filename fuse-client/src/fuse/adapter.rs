@@ -296,11 +296,11 @@ impl<K: MountKind> Filesystem for Adapter<K> {
         let through = size
             .and(handle)
             .and_then(|handle| self.kind.opened(file, handle).ok());
-        let change = (K::ino(file), change);
         self.serve(request, operation!("setattr"), file, reply).run(
             async move |kind| {
+                kind.check_change(file, change)?;
                 kind.calls()
-                    .setattr(change, caller, through.as_deref())
+                    .setattr((K::ino(file), change), caller, through.as_deref())
                     .await
             },
             move |kind, reply, found| {

@@ -11,7 +11,7 @@ use fuser::{
     ReplyData, ReplyDirectoryPlus, ReplyEmpty, ReplyEntry, ReplyLock, ReplyLseek, ReplyWrite,
     WriteFlags,
 };
-use qsfs_fs::filesystem::{Caller, FileSystem, FsError, NewMode, Seek};
+use qsfs_fs::filesystem::{AttributeChange, Caller, FileSystem, FsError, NewMode, Seek};
 use qsfs_fs::namespace::{Attributes, Ino, RenameMode};
 use qsfs_shared::FileLock;
 use qsfs_shared::internal::VolumeCalls;
@@ -112,6 +112,11 @@ pub(super) trait MountKind: Sized + Send + Sync + 'static {
 
     /// Converts attributes for the kernel.
     fn attr(&self, file: &Attributes) -> FileAttr;
+
+    /// Refuses a change of attributes after which the kernel would have wrong ones.
+    fn check_change(&self, _file: INodeNo, _change: AttributeChange) -> Outcome<()> {
+        Ok(())
+    }
 
     /// Called when a file has lost its set-id bits without the kernel's knowledge.
     fn note_cleared_privileges(&self, _file: INodeNo) {}

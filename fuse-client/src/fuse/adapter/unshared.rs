@@ -29,7 +29,8 @@ use fuser::{
     Errno, FileAttr, FileHandle, INodeNo, InitFlags, KernelConfig, LockOwner, OpenFlags, ReplyData,
     ReplyDirectoryPlus, ReplyEmpty, ReplyEntry, ReplyLseek, ReplyWrite, WriteFlags,
 };
-use qsfs_fs::filesystem::{Caller, FileSystem, FsError, NewMode, Seek};
+use qsfs_fs::filesystem::{AttributeChange, Caller, FileSystem, FsError, NewMode, Seek};
+use qsfs_fs::internal::ends_mark;
 use qsfs_fs::namespace::{Attributes, Ino, RenameMode, Time};
 use qsfs_shared::SharedError;
 use qsfs_volume::internal::{UnsharedCalls, UnsharedFile};
@@ -215,6 +216,18 @@ impl MountKind for Unshared {
             attr.blocks = 1;
         }
         attr
+    }
+
+    /// With `writeback`, the kernel ignores later sizes. So an empty incomplete file that is accepted would keep the
+    /// size that it was shown with, and would then have a zero byte.
+    fn check_change(&self, file: INodeNo, change: AttributeChange) -> Outcome<()> {
+        if self.more_flags.writeback && change.size.is_none() && ends_mark(change) {
+            let found = self.filesystem.getattr(ino(file))?;
+            if found.size == 0 && found.kind() == libc::S_IFREG {
+                self.filesystem.check_whole(found.ino)?;
+            }
+        }
+        Ok(())
     }
 
     fn note_cleared_privileges(&self, file: INodeNo) {

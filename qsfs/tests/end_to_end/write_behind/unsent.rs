@@ -343,9 +343,13 @@ fn nobody_reads_a_part_as_the_whole_and_complete_files_stay_readable() {
     assert_eq!(client.request("HEAD", "tree/large", &[], &[]).status, 503);
     gateway.stop();
 
-    // Without `open`, the first read fails.
     drop(laptop);
     cluster.run("umount ~/client-1").ok();
+    let caching = ClientMachine::mount(&cluster, 5, &["--takeover", "-o", "writeback"]);
+    // The kernel would keep the size of 1.
+    shell(&caching.dir, "if touch -a tree/below/empty; then false; fi");
+    cluster.run("umount ~/client-5").ok();
+    // Without `open`, the first read fails.
     let unshared = ClientMachine::mount(&cluster, 4, &["--takeover", "-o", "noopen"]);
     assert_parts_refused(&unshared.dir);
     let repairs = "echo whole > tree/large; touch -a tree/below; ls tree/below; cat tree/large";
