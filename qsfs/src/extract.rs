@@ -331,8 +331,8 @@ fn verdict(
     } else if report.unsent > 0 {
         let mut text = format!(
             "{list} lists {} of which a mount with --write-behind had sent only a part. What has arrived of a file \
-             has a name that ends in .qsfs-incomplete. The rest may be in a later state, or on that machine, where \
-             `qsfs cache export` gets it",
+             has a name that ends in .qsfs-incomplete. The rest may be in a later state, or on that machine. Its \
+             mount sends it when it runs again; without the cluster, `qsfs cache export` there gets the unsent parts",
             counted(report.unsent, "path")
         );
         if let others @ 1.. = report.problem_count - report.unsent {
