@@ -125,12 +125,15 @@ fn a_leader_that_cannot_compare_its_changes_with_its_tail_suspends_public_access
     };
     let mut leader = ClientMachine::mount(&cluster, 1, &["--shared"]);
     shell(&leader.dir, PUBLISH);
+    // Dropping a machine would remove the state directory.
+    let mut killed = Vec::new();
     for (name, is_tail_lost) in [("one", false), ("two", true)] {
         write(&leader, name);
         kill(&cluster, &mut leader, 1);
         if is_tail_lost {
             lose_tails(&cluster);
         }
+        killed.push(leader);
         leader = ClientMachine::mount(&cluster, 1, &["--shared"]);
         write(&leader, "later");
         assert!(leader.dir.join(name).exists());
