@@ -321,10 +321,8 @@ impl Session {
         !members.is_empty() && members.iter().all(is_gone)
     }
 
-    async fn start_pushing(&self, view: &VolumeView) -> Result<(), MountError> {
-        let context = &self.context;
-        let mount = &self.mount;
-        let namespace = self.filesystem.namespace();
+    /// Takes the changes that the former writer has left in its tail. Returns the log that this writer continues.
+    async fn take_tail_over(&self, view: &VolumeView) -> Result<TailLog, MountError> {
         let epoch = self.epoch();
         let has_whole_tail = std::mem::take(&mut self.role_state().has_whole_tail);
         // At a home, the option means the tail that the mount finds at its start, and not those of later takeovers.
@@ -372,6 +370,15 @@ impl Session {
             .epoch
             .max(self.rollbacks.last_rollback_or_start());
         self.role_state().tail_intact_since = is_whole.then_some(since);
+        Ok(log)
+    }
+
+    async fn start_pushing(&self, view: &VolumeView) -> Result<(), MountError> {
+        let context = &self.context;
+        let mount = &self.mount;
+        let namespace = self.filesystem.namespace();
+        let epoch = self.epoch();
+        let log = self.take_tail_over(view).await?;
         let inventory = Inventory {
             context: context.clone(),
             mount: Arc::clone(mount),
