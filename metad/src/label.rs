@@ -85,6 +85,9 @@ pub struct ClusterLabel {
     /// This is a replaced label that an agent has kept. Whoever opens it distrusts the newer labels.
     #[serde(skip)]
     is_former: bool,
+    /// The hash that the key and the rows had when they were taken from the replicated state.
+    #[serde(skip)]
+    source_hash: [u8; 32],
 }
 
 /// Derives an encryption key from the secret of a recovery kit, or from the PEM text of the certificate authority's
@@ -99,6 +102,10 @@ pub fn key_of(secret: &str) -> VolumeKey {
 fn messages_of(sealed: &[u8]) -> Option<Vec<&[u8]>> {
     let sealed = sealed.strip_prefix(FORMER_LABEL_PREFIX).unwrap_or(sealed);
     postcard::from_bytes(sealed.strip_prefix(MAGIC)?).ok()
+}
+
+fn hash_of(authority_key: &Secret, rows: &[(Vec<u8>, Vec<u8>)]) -> [u8; 32] {
+    blake3::hash(&crate::state::row::encode(&(authority_key, rows))).into()
 }
 
 /// Picks one hosted backend of each agent.
@@ -139,6 +146,7 @@ impl ClusterLabel {
         rows.extend(state.history_outline_row()?);
         Ok(Self {
             time_ms: 0,
+            source_hash: hash_of(&authority_key, &rows),
             authority_key,
             rows,
             backups: Vec::new(),
@@ -237,6 +245,24 @@ impl ClusterLabel {
         }
         messages.extend(self.authority()?.facts().label_salt().map(Vec::from));
         postcard::serialize_with_flavor(&messages, MAGIC.to_vec()).map_err(other)
+    }
+
+    /// Whether the bytes from [`Self::seal`] give this label to each kit, and no bit of its key or rows has flipped
+    /// since [`Self::new`]. A label replaces the former one on all disks, so a flipped bit would damage every copy.
+    pub(crate) fn is_sealed_in(&self, sealed: &[u8]) -> bool {
+        self.opens_from(sealed) == Some(true)
+            && hash_of(&self.authority_key, &self.rows) == self.source_hash
+    }
+
+    fn opens_from(&self, sealed: &[u8]) -> Option<bool> {
+        let own = self.key();
+        let mut messages = messages_of(sealed.starts_with(MAGIC).then_some(sealed)?)?.into_iter();
+        let mut is_same = PLACE.open(&own, messages.next()?)? == postcard::to_vec(self).ok()?;
+        for secret in self.kit_secrets().ok()?.values() {
+            is_same &= PLACE.open(&key_of(&secret.0), messages.next()?)? == own.expose();
+        }
+        let salt = self.authority().ok()?.facts().label_salt();
+        Some(is_same && messages.eq(salt.iter().map(|salt| &salt[..])))
     }
 
     /// Returns the salt of the secrets that open an encrypted label. It is shorter than any encrypted message.
@@ -408,6 +434,9 @@ impl ClusterLabel {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::state::row::encode;
+    use qsfs_metad_state::testing::{MemoryCluster, VOLUME};
+    use qsfs_proto::api::Mutation;
 
     /// Of a cluster with one volume, whose secret is `kit`.
     const GOLDEN: &[u8] = include_bytes!("label-v1.bin");
@@ -441,6 +470,51 @@ mod tests {
             backups(Ok(Some(stored.clone()))),
             Some(stored.backups.len())
         );
+    }
+
+    /// Returns a label with a real authority and one volume, whose secret is `kit`.
+    fn new_label() -> ClusterLabel {
+        let mut cluster = MemoryCluster::new();
+        let secret = Mutation::SetLabelSecret {
+            volume: VOLUME,
+            epoch: cluster.acquire(1, false).expect("a lease"),
+            secret: Secret("kit".into()),
+        };
+        cluster.mutate(secret).expect("a secret");
+        let mut identity = cluster.state().cluster().expect("rows").expect("a cluster");
+        let authority = CertificateAuthority::create(identity.id).expect("an authority");
+        let mut label =
+            ClusterLabel::new(&cluster.state(), authority.key_pem().clone()).expect("rows");
+        let former = encode(&identity);
+        identity.ca_pem = authority.ca_pem().to_owned();
+        let row = label.rows.iter_mut().find(|(_, value)| *value == former);
+        row.expect("the identity").1 = encode(&identity);
+        ClusterLabel::new(&label.state(), label.authority_key).expect("rows")
+    }
+
+    /// One flipped bit in the memory of the leader made the label on all disks useless for the kit.
+    #[test]
+    fn a_bit_that_flips_before_or_after_the_encryption_is_noticed() {
+        let label = new_label();
+        let sealed = label.seal().expect("it is sealed");
+        assert!(label.is_sealed_in(&sealed));
+        for at in (0..sealed.len()).filter(|at| *at < 16 || at % 64 == 0 || at + 80 > sealed.len())
+        {
+            let mut damaged = sealed.clone();
+            damaged[at] ^= 1;
+            assert!(!label.is_sealed_in(&damaged), "byte {at}");
+        }
+
+        let mut flipped = label;
+        let mut values = flipped.rows.iter_mut().map(|(_, value)| value);
+        let secret = values.find_map(|value| {
+            let at = value.windows(3).position(|bytes| bytes == b"kit")?;
+            Some(&mut value[at])
+        });
+        *secret.expect("the secret") ^= 1;
+        let sealed = flipped.seal().expect("it is sealed");
+        assert!(ClusterLabel::open(&sealed, &key_of("kit")).is_none());
+        assert!(!flipped.is_sealed_in(&sealed));
     }
 
     #[test]

@@ -49,6 +49,9 @@ const KEPT: usize = 24;
 /// Maximum number of backup parts that wait for deletion. Beyond it the oldest parts are forgotten: they are on
 /// backends that did not come back.
 const GARBAGE_MAX: usize = 256;
+/// How often a label is encrypted if it fails its check.
+const SEAL_ATTEMPTS: usize = 3;
+const CHANGED_LABEL: &str = "the label of the cluster changed before it was stored";
 
 /// The state of the stored backups, as the status shows it.
 #[derive(Debug, Clone, Default)]
@@ -143,9 +146,27 @@ async fn publish(
     backends: &[Backend],
     clients: &ShardClients,
 ) -> Result<BTreeSet<AgentId>, LabelError> {
-    label.time_ms += 1;
-    let sealed = label.seal()?;
-    let write = async |id| clients.client(id)?.set_label(&sealed).await;
+    for _ in 0..SEAL_ATTEMPTS {
+        label.time_ms += 1;
+        let sealed = label.seal()?;
+        if label.is_sealed_in(&sealed) {
+            let refusing = send(&sealed, backends, clients).await;
+            if label.is_sealed_in(&sealed) {
+                return refusing;
+            }
+        }
+        qsfs_disk::memory_errors::note(&CHANGED_LABEL);
+    }
+    // The next attempt takes the rows from the replicated state again.
+    Err(other(CHANGED_LABEL))
+}
+
+async fn send(
+    sealed: &[u8],
+    backends: &[Backend],
+    clients: &ShardClients,
+) -> Result<BTreeSet<AgentId>, LabelError> {
+    let write = async |id| clients.client(id)?.set_label(sealed).await;
     let targets = one_per_agent(backends);
     let mut outcomes = join_all(targets.clone().into_iter().map(write)).await;
     let failed = targets
