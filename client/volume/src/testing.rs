@@ -69,6 +69,8 @@ pub struct World {
     pub replicas: BTreeMap<BackendId, ReplicaStore>,
     /// The backends whose tails are on an absent disk.
     pub absent_tails: BTreeSet<BackendId>,
+    /// So many further requests about tails get the answer of an absent disk.
+    pub absent_tail_answers: usize,
     /// Answers with the records of chosen datafiles wait while this is locked for writing.
     pub records_gate: Arc<tokio::sync::RwLock<()>>,
     /// The same for the answers to releases.
@@ -635,8 +637,9 @@ impl FakeBackend {
 impl PieceStore for FakeBackend {
     async fn tail(&self, _: &[u8], request: &[u8]) -> Result<Bytes, ClientError> {
         self.admit(true).await?;
-        let world = self.world.lock();
-        if world.absent_tails.contains(&self.id) {
+        let mut world = self.world.lock();
+        if world.absent_tail_answers > 0 || world.absent_tails.contains(&self.id) {
+            world.absent_tail_answers = world.absent_tail_answers.saturating_sub(1);
             let absent = protocol::ReplicaError::absent("/ssd".as_ref());
             return Ok(protocol::encode(&Err::<(), _>(absent)));
         }

@@ -145,7 +145,9 @@ impl TailReader {
         all_read && last <= sequence
     }
 
-    async fn find_end(mut self, log: &TailLog) -> (u64, bool) {
+    /// Returns [`Self::last_sequence`], and whether each segment could be read.
+    #[doc(hidden)]
+    pub async fn find_end(mut self, log: &TailLog) -> (u64, bool) {
         let mut read = 0;
         let mut last = log
             .segments

@@ -213,16 +213,28 @@ impl Follower {
         self.context.store.unpushed_bytes() > 0
     }
 
-    /// Whether the tail may go beyond the unpushed changes of the state directory, which is then from an image.
-    pub(super) async fn may_lack_own_tail(&self, log: &TailLog) -> bool {
+    /// Whether an unreadable tail may go beyond the unpushed changes of the state directory, which is then from an
+    /// image. Fails if the tail is seen to do so: only the start of a session can keep these changes aside.
+    pub(super) async fn may_lack_own_tail(&self, log: &TailLog) -> Result<bool, MountError> {
+        if !self.has_unpushed() {
+            return Ok(false);
+        }
         // The start of the session has compared the ends that the log records.
         let mut open = log.clone();
         open.segments.retain(|one| one.last_sequence.is_none());
         let probe = TailReader::new(TailLink::of(&self.context));
-        self.has_unpushed()
-            && !probe
-                .ends_by(&open, self.namespace.applied_sequence())
-                .await
+        let (last, is_all_read) = probe.find_end(&open).await;
+        if last <= self.namespace.applied_sequence() {
+            return Ok(!is_all_read);
+        }
+        *self.replica.history.lock() = ShownHistory::Lost;
+        Err(MountError::StateFile {
+            step: "write to the volume with the state in",
+            path: self.context.store.dir().root().to_owned(),
+            reason: "it lacks changes that are in the tail, which has just become readable. To get them, restart the \
+                service of the mount, or mount again"
+                .to_owned(),
+        })
     }
 
     /// Fails if the follower shows changes that are not in the volume.

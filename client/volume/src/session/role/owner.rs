@@ -344,7 +344,7 @@ impl Session {
         let is_discarded = !is_whole && !has_whole_tail;
         // A state directory has all of its own tail, so it does not wait for it. But it may be from an image.
         let is_own = view.tail.log.writer == Some(self.terms.client);
-        let is_unchecked = is_own && !has_whole_tail && follower.may_lack_own_tail(&log).await;
+        let is_unchecked = is_own && !has_whole_tail && follower.may_lack_own_tail(&log).await?;
         if is_unchecked {
             tracing::warn!(
                 "the tail cannot be read, so the mount continues with the changes in its state directory. If that \

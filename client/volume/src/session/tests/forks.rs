@@ -439,3 +439,23 @@ async fn a_writer_does_not_continue_the_backup_of_another_history() {
         second.stop().await;
     }
 }
+
+/// The disks of the tail came up while the mount started. It said that the tail could not be read, and dropped it.
+#[tokio::test(flavor = "multi_thread")]
+async fn an_image_gets_a_tail_that_becomes_readable_during_the_start() {
+    let machines = Machines::new();
+    machines.cluster.0.lock().refuse_commits = true;
+    let session = machines.writer(1).await;
+    put(&session, "before");
+    machines.take_image(1);
+    put(&session, "after");
+    kill(session).await;
+    machines.revert(1);
+
+    let segments = machines.cluster.metad().tail.log.segments.clone();
+    let members = segments.iter().map(|one| one.members.len()).sum();
+    machines.cluster.0.lock().absent_tail_answers = members;
+    let refused = Session::begin(machines.parts(1)).await.unwrap_err();
+    assert!(refused.to_string().contains("mount again"), "{refused}");
+    assert_shows(&machines.writer(1).await, &["before", "after"]).await;
+}
