@@ -1,8 +1,8 @@
 //! Notices states that something other than a copier has deleted.
 //!
 //! The numbers of states are consecutive, and a copier marks those that it deletes. So any other missing number is a
-//! loss. If the cluster knows the target, it is reported only if the mirror also has fewer states than the cluster was
-//! last told. That reports each loss once, and spares the mirrors that older copiers have pruned without marks.
+//! loss. If the cluster was last told of the same newest state, it is reported only if the mirror also has fewer states
+//! than then. That reports each loss once, and spares the mirrors that older copiers have pruned without marks.
 
 use super::Copier;
 use crate::error::MirrorError;
