@@ -145,6 +145,43 @@ fn a_leader_that_cannot_compare_its_changes_with_its_tail_suspends_public_access
     }
 }
 
+/// The same happened with an image that had no unpushed changes, whose mount gives up an unreadable tail.
+#[test]
+fn a_writer_that_gives_up_its_own_tail_suspends_public_access() {
+    let Some(cluster) = start("--locations 3 --backends 1 --policy 2+1") else {
+        return;
+    };
+    let mut writer = ClientMachine::mount(&cluster, 1, &[]);
+    shell(&writer.dir, PUBLISH);
+    // A clean stop leaves no tail that could be lost.
+    cluster.run("umount ~/client-1").ok();
+    wait_for("the mount to end", || holds(writer.has_ended(), "it runs"));
+    lose_tails(&cluster);
+    let mut killed = ClientMachine::mount(&cluster, 1, &[]);
+    assert!(!is_site_suspended(&cluster, &killed));
+
+    shell(&killed.dir, "echo one > one; sync one");
+    cluster.run("sync ~/client-1").ok();
+    shell(cluster.base(), "cp -a dev/client-1/state image");
+    shell(
+        &killed.dir,
+        "setfattr -x trusted.qsfs.s3.public site; sync site",
+    );
+    wait_for("a tail", || {
+        let tails = shell(
+            cluster.base(),
+            "find dev -path \"*/tails/*\" -type f -newer image",
+        );
+        holds(!tails.is_empty(), "there is none")
+    });
+    kill(&cluster, &mut killed, 1);
+    let revert = "rm -r dev/client-1/state image/control.sock; mv image dev/client-1/state";
+    shell(cluster.base(), revert);
+    lose_tails(&cluster);
+    let restored = ClientMachine::mount(&cluster, 1, &[]);
+    assert!(is_site_suspended(&cluster, &restored));
+}
+
 #[test]
 fn the_changes_of_a_leader_are_kept_if_its_tail_was_discarded() {
     let Some(cluster) = start("--locations 3 --backends 1 --policy 2+1") else {

@@ -351,10 +351,8 @@ impl Session {
                  directory was restored from an image, the changes after the image are lost"
             );
         }
-        let loses_tail = match is_own {
-            true => is_unchecked || (is_given_up && !view.tail.log.segments.is_empty()),
-            false => is_discarded,
-        };
+        let is_own_given_up = is_own && is_given_up && !view.tail.log.segments.is_empty();
+        let loses_tail = is_discarded || is_unchecked || is_own_given_up;
         self.suspend_grants_before_loss(&view.tail.log, loses_tail)
             .await
             .map_err(MountError::metad("suspend public access before a takeover"))?;
