@@ -374,11 +374,6 @@ impl Copier {
         }
         self.holdings.list(&self.mirror, catalog).await?;
         let has_lost_states = self.has_lost_states().await?;
-        if has_lost_states && !self.options.create {
-            let catalog = &self.holdings.catalog;
-            let newest = catalog.newest().map_or(0, |state| state.number);
-            self.holdings.lost_number = newest.saturating_add(self.lost_newest_states(catalog));
-        }
         self.remove_leftover_states().await?;
         if self.options.create {
             // Otherwise a running copier would report the loss again that the owner has just acknowledged.
@@ -441,6 +436,7 @@ impl Copier {
             if !self.copy_missing().await? {
                 self.inventory.forget();
             } else if self.publish().await? {
+                self.note_last().await;
                 self.reporter
                     .change(|report| self.describe_published(report));
                 return Ok(());

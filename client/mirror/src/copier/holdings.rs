@@ -24,8 +24,6 @@ pub(super) struct Holdings {
     pub(super) lists: BTreeSet<(TextHash, TextCopy)>,
     /// The contents of the newest state, unless it is damaged.
     pub(super) newest: Option<MirrorState>,
-    /// The highest number that a lost state may have had. The owner may restore it, so no new state gets that number.
-    pub(super) lost_number: u64,
     /// The sweeps whose copiers were found to have ended before the objects were listed.
     pub(super) ended_sweeps: BTreeSet<u64>,
 }

@@ -95,13 +95,9 @@ impl Copier {
             }
         }
         let text = state.encode(&self.inventory.volume);
-        let newest = self
-            .holdings
-            .catalog
-            .newest()
-            .map_or(0, |state| state.number);
         let file = StateFile {
-            number: newest.max(self.holdings.lost_number).saturating_add(1),
+            // The owner may restore a lost state, so no new state gets its number.
+            number: self.holdings.catalog.last_number().saturating_add(1),
             time_ms: self.inventory.time_ms / 1_000 * 1_000,
             bytes: self
                 .inventory

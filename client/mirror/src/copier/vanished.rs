@@ -1,8 +1,9 @@
 //! Notices states that something other than a copier has deleted.
 //!
-//! The numbers of states are consecutive, and a copier marks those that it deletes. So any other missing number is a
-//! loss. If the cluster was last told of the same newest state, it is reported only if the mirror also has fewer states
-//! than then. That reports each loss once, and spares the mirrors that older copiers have pruned without marks.
+//! The numbers of states are consecutive, and a copier marks the last one and those that it deletes. So any other
+//! missing number is a loss. If the cluster was last told of the same newest state, it is reported only if the mirror
+//! also has fewer states than then. That reports each loss once, and spares the mirrors that older copiers have pruned
+//! without marks.
 
 use super::Copier;
 use crate::error::MirrorError;
@@ -20,13 +21,15 @@ impl Copier {
 
     fn lacks_states(&self, catalog: &Catalog) -> bool {
         let report = self.reporter.current();
-        let Some(newest) = catalog.newest() else {
-            return report.states > 0;
-        };
-        // Otherwise the count may be that of another disk at this mount point, or from before runs at another path.
-        let is_counted = report.states > 0 && newest.time_ms == report.state_ms;
-        if is_counted && catalog.states.len() as u64 >= report.states {
-            return false;
+        if report.states > 0 {
+            let Some(newest) = catalog.newest() else {
+                return true;
+            };
+            // Otherwise the count may be that of another disk at this mount point, or from before runs at another path.
+            let is_counted = newest.time_ms == report.state_ms;
+            if is_counted && catalog.states.len() as u64 >= report.states {
+                return false;
+            }
         }
         // An expired state is no loss, unless it may have been held.
         let time = self.source.metad.clock().heard_witnessed();
@@ -36,25 +39,30 @@ impl Copier {
                 catalog.first_unexpired(&time, millis(self.keep()), self.mirror.target.clock())
             })
             .map_or(0, |state| state.number);
-        self.lost_newest_states(catalog) > 0
-            || catalog
-                .last_unexplained_number()
-                .is_some_and(|number| number > first_wanted)
+        catalog.last_unexplained_number() > Some(first_wanted)
     }
 
-    /// Returns how many states are gone after the newest one, at most.
-    pub(super) fn lost_newest_states(&self, catalog: &Catalog) -> u64 {
-        let report = self.reporter.current();
-        // Another disk that takes turns at this mount point lacks the last state too, but also lacks its journal.
-        let has_last_journal = self
-            .holdings
-            .objects
-            .binary_search_by_key(&report.head, |object| object.id.0)
-            .is_ok();
-        let newest = self.holdings.newest.as_ref();
-        match has_last_journal && newest.is_some_and(|state| state.head().0 < report.head) {
-            true => report.states.saturating_sub(catalog.states.len() as u64),
-            false => 0,
+    /// Marks the number of the newest state. After a failure, the next round tries again.
+    pub(super) async fn note_last(&mut self) {
+        let catalog = &self.holdings.catalog;
+        let Some(mark) = catalog.newest().map(|state| CopierMark::Last(state.number)) else {
+            return;
+        };
+        let mut marks = catalog.marks.keys().copied();
+        let former = marks.rfind(|mark| matches!(mark, CopierMark::Last(_)));
+        if former >= Some(mark) {
+            return;
+        }
+        let text = "A copier has written the state with this number.\n".to_owned();
+        if let Err(error) = self.mirror.put_text(&mark.path(), text).await {
+            tracing::debug!(%error, "cannot mark the newest state");
+            return;
+        }
+        self.holdings.catalog.marks.insert(mark, 0);
+        // A target that allows no deletions has many such marks. Those before the former one are left to a sweep.
+        if let Some(former) = former {
+            self.remove_mark(former).await;
+            self.holdings.catalog.marks.remove(&former);
         }
     }
 
@@ -73,17 +81,11 @@ impl Copier {
                 self.holdings.catalog.marks.insert(mark, 0);
             }
         }
-        let newest = self
-            .holdings
-            .catalog
-            .newest()
-            .map_or(0, |state| state.number);
-        // A mark beyond the newest state is from before the mirror was begun anew.
         let is_outdated = |mark: &CopierMark| match *mark {
             CopierMark::Gone(first, last) => {
                 let includes =
                     |run: &(u64, u64)| *run != (first, last) && run.0 <= first && last <= run.1;
-                last >= newest || runs.iter().any(includes)
+                runs.iter().any(includes)
             }
             _ => false,
         };

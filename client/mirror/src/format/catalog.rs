@@ -30,6 +30,8 @@ pub(crate) enum CopierMark {
     /// The states from the first to the second number are gone, and that is no news: they have expired, or their loss
     /// was reported.
     Gone(u64, u64),
+    /// A state with this number was written. Only this mark shows the loss of the newest states.
+    Last(u64),
 }
 
 impl CopierMark {
@@ -42,6 +44,7 @@ impl CopierMark {
             Self::Keep(seconds) => format!("{STATES_DIR}/keep-{seconds}"),
             Self::Shrunk(number) => format!("{STATES_DIR}/shrunk-{number}"),
             Self::Gone(first, last) => format!("{STATES_DIR}/gone-{first}-{last}"),
+            Self::Last(number) => format!("{STATES_DIR}/last-{number}"),
         }
     }
 
@@ -53,6 +56,7 @@ impl CopierMark {
             ("damaged", name) => MirroredDatafile::parse(name).map(Self::Damaged),
             ("keep", seconds) => seconds.parse().ok().map(Self::Keep),
             ("shrunk", number) => number.parse().ok().map(Self::Shrunk),
+            ("last", number) => number.parse().ok().map(Self::Last),
             ("gone", numbers) => {
                 let (first, last) = numbers.split_once('-')?;
                 Some(Self::Gone(first.parse().ok()?, last.parse().ok()?))
@@ -124,6 +128,15 @@ impl Catalog {
         self.states.keys().next_back().copied()
     }
 
+    /// Returns the highest number that a state is known to have had, or 0.
+    pub(crate) fn last_number(&self) -> u64 {
+        let marked = self.marks.keys().filter_map(|mark| match *mark {
+            CopierMark::Last(number) | CopierMark::Gone(_, number) => Some(number),
+            _ => None,
+        });
+        marked.fold(self.newest().map_or(0, |state| state.number), u64::max)
+    }
+
     /// Whether no state was written or deleted, and no sweep has begun or ended, between the two listings.
     pub(crate) fn is_like(&self, other: &Self) -> bool {
         let sweeps = |catalog: &Self| -> Vec<CopierMark> {
@@ -147,6 +160,10 @@ impl Catalog {
             CopierMark::Swept(_) | CopierMark::Damaged(_) => false,
             CopierMark::Keep(_) | CopierMark::Gone(..) => true,
             CopierMark::Shrunk(number) => self.states.keys().any(|state| state.number < number),
+            CopierMark::Last(number) => {
+                let is_later = |other: &CopierMark| matches!(*other, CopierMark::Last(later) if later > number);
+                !self.marks.keys().rev().any(is_later)
+            }
         }
     }
 
@@ -173,18 +190,19 @@ impl Catalog {
             && !self.marks.keys().any(accepts)
     }
 
-    /// Returns the runs of numbers below the newest state that no state has, once those in `deleted` are gone. Each run
-    /// is its first and its last number. `deleted` is sorted.
+    /// Returns the runs of numbers up to the last one that no state has, once those in `deleted` are gone. Each run is
+    /// its first and its last number. `deleted` is sorted.
     pub(crate) fn missing_numbers(&self, deleted: &[StateFile]) -> Vec<(u64, u64)> {
         let mut runs = Vec::new();
         let mut next = 1;
-        for state in self.states.keys() {
-            if deleted.binary_search(state).is_err() {
-                if state.number > next {
-                    runs.push((next, state.number - 1));
-                }
-                next = state.number.saturating_add(1);
+        let states = self.states.keys();
+        let kept = states.filter(|state| deleted.binary_search(state).is_err());
+        let end = self.last_number().saturating_add(1);
+        for number in kept.map(|state| state.number).chain([end]) {
+            if number > next {
+                runs.push((next, number - 1));
             }
+            next = number.saturating_add(1);
         }
         runs
     }

@@ -198,6 +198,9 @@ fn a_missing_number_is_a_loss_unless_a_mark_has_it() {
         ("gone-6-8", Some(5)),
         ("gone-5-5", Some(2)),
         ("gone-0-2", None),
+        ("last-9", None),
+        ("last-11", Some(11)),
+        ("gone-10-11", None),
     ] {
         catalog.add(&format!("states/{mark}"), START_MS);
         assert_eq!(catalog.last_unexplained_number(), unexplained, "{mark}");

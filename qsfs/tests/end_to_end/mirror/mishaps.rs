@@ -253,6 +253,19 @@ fn states_that_were_deleted_by_hand_are_reported_and_expired_ones_are_not() {
     mirror(&cluster, "~/usb --create");
     run("rm -r usb; mv full usb; rm usb/*/states/*00000006-2*");
     cluster.run("mirror dev ~/usb").code_is(3);
+    mirror(&cluster, "~/usb --create");
+
+    // At a path that the cluster does not know, the loss of the newest state went unnoticed.
+    run("mv usb third; mv third/*/states/*00000009-2* bin");
+    cluster.run("mirror dev ~/third --check").code_is(3);
+    // A state after a second loss got a number from before, so a restored state counted as the newest.
+    run("mv third/*/states/*00000010-2* bin; echo more >> mnt/letter");
+    mirror(&cluster, "~/third --create");
+    run("mv bin/* third/*/states/");
+    let from = format!("{KIT} --from ~/third");
+    assert_eq!(state_numbers(&cluster, &from), ["4", "8", "9", "10", "11"]);
+    assert_extracts(&cluster, &from, "mnt");
+    assert_eq!(run("cd third/*/states; ls last-*").trim(), "last-11");
 }
 
 /// A small file in each datafile kept the volume from shrinking, so the last state with all files expired.
