@@ -2,7 +2,7 @@
 
 use crate::salvage::meta_file::UnusableMeta;
 use qsfs_proto::clock::format_utc;
-use qsfs_zstor::id::DatafileId;
+use qsfs_zstor::id::{DatafileId, Epoch};
 use std::fmt;
 
 /// A loss or a choice that concerns the whole state.
@@ -41,6 +41,13 @@ pub enum StateRemark {
     EmptyHistorySkipped,
     /// The volume was returning to a snapshot.
     RestoreUnfinished,
+    /// The disks also hold the tail of an earlier writer, with changes that the state lacks.
+    OtherTail {
+        /// The epoch of that writer.
+        epoch: Epoch,
+        /// The time of its last operation, in ms since the Unix epoch.
+        time_ms: u64,
+    },
 }
 
 impl StateRemark {
@@ -55,6 +62,7 @@ impl StateRemark {
             | Self::TailDamaged => true,
             Self::TailMayBeElsewhere
             | Self::OtherHistory { .. }
+            | Self::OtherTail { .. }
             | Self::EmptyHistorySkipped
             | Self::RestoreUnfinished => false,
         }
@@ -107,6 +115,13 @@ impl fmt::Display for StateRemark {
                     ". A rollback, a recovery or a takeover has left them behind. They are the state journal-{journal}"
                 )
             }
+            Self::OtherTail { epoch, time_ms } => write!(
+                f,
+                "the disks also hold unpushed changes that this state does not continue, up to {}. A recovery or a \
+                 takeover has left them behind. `--state before-takeover-{}` gets them",
+                format_utc(*time_ms),
+                epoch.next()
+            ),
             Self::EmptyHistorySkipped => f.write_str(
                 "the volume began anew without files after this state, probably by `qsfs recover --accept-loss`",
             ),

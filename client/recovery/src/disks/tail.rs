@@ -11,7 +11,7 @@ use super::versions::written_by;
 use crate::salvage::chain::MetaSpan;
 use bytes::Bytes;
 use qsfs_fs::internal::RenamableRecord;
-use qsfs_fs::namespace::{Ino, Namespace, Operation};
+use qsfs_fs::namespace::{Ino, Namespace, Operation, Time};
 use qsfs_fs::store_api::DataExtent;
 use qsfs_proto::api::{TailLog, TailSegment};
 use qsfs_tail::entry::TailItem;
@@ -157,7 +157,7 @@ pub(super) struct TailReplay<'a> {
     pub(super) namespace: &'a Namespace,
     pub(super) data: &'a mut TailData,
     /// The checksums of the records from the head's last operation on, as far as they are known.
-    pub(super) known: BTreeMap<u64, u32>,
+    pub(super) known: &'a mut BTreeMap<u64, u32>,
 }
 
 impl TailReplay<'_> {
@@ -361,21 +361,33 @@ impl TailBeyondGap<'_> {
     }
 }
 
-/// Returns the time of the newest operation in the tail of a volume, if it has one.
-pub(super) fn newest_time(
-    mut files: Vec<StoredTailFile>,
+/// What identifies an operation in a tail. The later of two operations is the greater one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct TailOperation {
+    pub(super) time: Time,
+    pub(super) sequence: u64,
+    pub(super) checksum: u32,
+}
+
+/// Returns the newest operation in these files of the tail, if they have one.
+pub(super) fn newest_operation<'a>(
+    files: impl IntoIterator<Item = &'a StoredTailFile>,
     volume: VolumeId,
     key: &VolumeKey,
-) -> Option<qsfs_fs::namespace::Time> {
+) -> Option<TailOperation> {
+    let mut files: Vec<_> = files.into_iter().collect();
     files.sort_by_key(|file| (file.segment, file.first));
-    let files: Vec<_> = files.iter().collect();
     let mut newest = None;
     for files in files.chunk_by(|one, other| one.segment == other.segment) {
         let _ = read_segment::<()>(files, volume, key, &mut |item| {
             if item.place.is_none()
                 && let Ok(operation) = Operation::decode(&item.bytes)
             {
-                newest = newest.max(Some(operation.time));
+                newest = newest.max(Some(TailOperation {
+                    time: operation.time,
+                    sequence: item.sequence,
+                    checksum: checksum_of(&item.bytes),
+                }));
             }
             ControlFlow::Continue(())
         });

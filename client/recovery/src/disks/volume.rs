@@ -8,7 +8,9 @@ use super::mirror::earlier::EarlierMirrorStates;
 use super::mirror::set::MirrorSet;
 use super::remark::StateRemark;
 use super::state::{ChosenChain, JournalSearch, LabelFacts, WantedState};
-use super::tail::{TailBeyondGap, TailData, TailOutcome, TailReplay, checksum_of, newest_time};
+use super::tail::{
+    TailBeyondGap, TailData, TailOutcome, TailReplay, checksum_of, newest_operation,
+};
 use super::{BackendFiles, DiskError};
 use crate::salvage::chain::MetaSpan;
 use crate::salvage::is_blank;
@@ -91,6 +93,8 @@ pub(crate) struct ReplayedState {
     uses: CountedUses,
     data: TailData,
     tail: TailOutcome,
+    /// See [`TailReplay::known`].
+    tail_checksums: BTreeMap<u64, u32>,
     failure: Option<StateRemark>,
     gaps: Option<PassedGaps>,
 }
@@ -192,6 +196,10 @@ impl VolumeDisks {
                 remarks.push(StateRemark::TailMayBeElsewhere);
             }
             remarks.extend(search.other_history(&chain.spans, label).await?);
+            // Otherwise the tail may only continue what is lost.
+            if state.failure.is_none() && !remarks.iter().any(StateRemark::is_loss) {
+                remarks.extend(self.other_tail(&state, &search, &chain.spans, label));
+            }
         } else {
             let is_behind = matches!(
                 wanted,
@@ -222,6 +230,39 @@ impl VolumeDisks {
             may_fill_in: wanted == WantedState::Newest,
         }));
         Ok(opened)
+    }
+
+    /// Looks for the newest tail of an earlier writer whose last operation is not in the state.
+    fn other_tail(
+        &self,
+        state: &ReplayedState,
+        search: &JournalSearch,
+        chain: &[MetaSpan],
+        label: &LabelFacts,
+    ) -> Option<StateRemark> {
+        let mut epochs: BTreeSet<_> = self.tail.iter().map(|file| file.segment.epoch).collect();
+        epochs.extend(chain.last().map(|head| head.epoch));
+        epochs.pop_last();
+        // The user knows of a rollback that the label lists.
+        let since = label.rollbacks.keys().last().copied().unwrap_or_default();
+        epochs.range(since..).rev().find_map(|&epoch| {
+            let files = self.tail.iter().filter(|file| file.segment.epoch == epoch);
+            let last = newest_operation(files, self.volume, &self.key)?;
+            let in_chain = || Some(checksum_of(&search.record_at(chain, last.sequence)?));
+            let in_tail = state.tail_checksums.get(&last.sequence).copied();
+            let is_in_state = match in_tail.or_else(in_chain) {
+                Some(checksum) => checksum == last.checksum,
+                // If a checkpoint has replaced the journal with that operation, only the time can be compared.
+                None => {
+                    last.sequence <= state.namespace.applied_sequence()
+                        && last.time <= state.namespace.clock()
+                }
+            };
+            (!is_in_state).then(|| StateRemark::OtherTail {
+                epoch,
+                time_ms: time_ms(last.time),
+            })
+        })
     }
 
     /// Whether the end of the tail that was left with a state is on a missing disk. `since` is the epoch of its head.
@@ -355,6 +396,7 @@ impl ReplayedState {
             uses: CountedUses::default(),
             data: TailData::new(scratch),
             tail: TailOutcome::default(),
+            tail_checksums: BTreeMap::new(),
             failure: None,
             gaps: None,
         })
@@ -411,12 +453,13 @@ impl ReplayedState {
         let sequence = self.namespace.applied_sequence();
         let last = search.record_at(chain, sequence);
         let known = last.map(|record| (sequence, checksum_of(&record)));
+        self.tail_checksums = known.into_iter().collect();
         TailReplay {
             volume,
             key,
             namespace: &self.namespace,
             data: &mut self.data,
-            known: known.into_iter().collect(),
+            known: &mut self.tail_checksums,
         }
     }
 
@@ -593,6 +636,6 @@ pub fn newest_tail(backends: &[(BackendId, BackendFiles)], volume: &Volume) -> V
 /// epoch. Blocks.
 pub fn newest_tail_ms(backends: &[BackendFiles], kit: &RecoveryKit) -> Option<u64> {
     let of_backend = |files: &BackendFiles| StoredTailFile::open_all(&files.tails, kit.volume_id);
-    let files = backends.iter().flat_map(of_backend).flatten().collect();
-    newest_time(files, kit.volume_id, &kit.key).map(time_ms)
+    let files: Vec<_> = backends.iter().flat_map(of_backend).flatten().collect();
+    newest_operation(&files, kit.volume_id, &kit.key).map(|operation| time_ms(operation.time))
 }

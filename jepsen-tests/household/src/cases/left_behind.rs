@@ -186,6 +186,11 @@ pub(super) fn a_push_of_changes_that_the_tail_had_brought_over_leaves_no_finding
     ensure(owner.confirm_tail(PHOTOS), "the tail has all changes")?;
     owner.set_line(NAS, false);
     ensure(owner.take_over(MINI, ""), "the second home takes over")?;
+    let (_, output) = owner.extract("", PHOTOS, Without::Nothing, Vec::new())?;
+    ensure(
+        !output.contains("does not continue"),
+        "an extraction names no other history",
+    )?;
     ensure(owner.push(NAS, PHOTOS, true), "the losing home pushes")?;
     owner.set_line(NAS, true);
     owner.wait_until("the comparison", |owner| {
@@ -259,7 +264,11 @@ pub(super) fn a_tail_that_only_the_reinstalled_loser_has_is_reported_and_kept(
     demand_from_all_readers(owner, state, &left)?;
     ensure_has(&text, &["the unpushed ones are only on the disks at home"])?;
     let named = between(&text, "(state ", ")").unwrap_or_default();
-    for name in [named, "before-takeover"] {
+    // An extraction of the newest state did not mention them.
+    let (_, output) = owner.extract("", PHOTOS, Without::Nothing, Vec::new())?;
+    ensure_has(&output, &["unpushed changes that this state does not"])?;
+    let noted = between(&output, "`--state ", "`").unwrap_or_default();
+    for name in [named, noted, "before-takeover"] {
         let option = format!("--state {name}");
         let (lacking, _) = owner.extract(&option, PHOTOS, Without::Nothing, left.clone())?;
         ensure(lacking.is_empty(), &format!("{name} has the photos"))?;
