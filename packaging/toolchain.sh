@@ -60,10 +60,7 @@ portable_cargo() {
 
 # build_portable ARCHITECTURE PROFILE: builds the program, checks it, and sets `program` to its path.
 build_portable() {
-  # Tests build a second set of all dependencies this way, so the time to compile matters most.
-  local settings=()
-  [ "$2" != dev ] || settings=(opt-level=0 debug=false package.{aws-lc-sys,zstd-sys}.opt-level=1)
-  portable_cargo "$1" build --package qsfs --profile "$2" "${settings[@]/#/--config=profile.dev.}"
+  portable_cargo "$1" build --package qsfs --profile "$2"
   program=$portable/cargo/$(processor_of "$1")-unknown-linux-gnu/${2/#dev/debug}/qsfs
   local needed alignment
   needed=$(needed_glibc "$program")
