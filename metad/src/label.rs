@@ -492,7 +492,7 @@ mod tests {
         ClusterLabel::new(&label.state(), label.authority_key).expect("rows")
     }
 
-    /// One flipped bit in the memory of the leader made the label on all disks useless for the kit.
+    /// One flipped bit in the memory of the leader could make the label on all disks useless for the kit.
     #[test]
     fn a_bit_that_flips_before_or_after_the_encryption_is_noticed() {
         let label = new_label();

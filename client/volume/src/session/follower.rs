@@ -214,7 +214,7 @@ impl Follower {
     }
 
     /// Whether an unreadable tail may go beyond the unpushed changes of the state directory, which is then from an
-    /// image. Fails if the tail is seen to do so: only the start of a session can keep these changes aside.
+    /// image. Fails if the tail is seen to do so: only the start of a session can set the unpushed changes aside.
     pub(super) async fn may_lack_own_tail(&self, log: &TailLog) -> Result<bool, MountError> {
         if !self.has_unpushed() {
             return Ok(false);
