@@ -48,6 +48,11 @@ pub enum StateRemark {
         /// The time of its last operation, in ms since the Unix epoch.
         time_ms: u64,
     },
+    /// The tail of the newest writer does not continue the state, and no label says which journal it continues.
+    LaterTail {
+        /// The time of its last operation, in ms since the Unix epoch.
+        time_ms: u64,
+    },
 }
 
 impl StateRemark {
@@ -63,6 +68,7 @@ impl StateRemark {
             Self::TailMayBeElsewhere
             | Self::OtherHistory { .. }
             | Self::OtherTail { .. }
+            | Self::LaterTail { .. }
             | Self::EmptyHistorySkipped
             | Self::RestoreUnfinished => false,
         }
@@ -121,6 +127,12 @@ impl fmt::Display for StateRemark {
                  takeover has left them behind. `--state before-takeover-{}` gets them",
                 format_utc(*time_ms),
                 epoch.next()
+            ),
+            Self::LaterTail { time_ms } => write!(
+                f,
+                "the disks also hold unpushed changes of a later writer that do not continue this state, up to {}. To \
+                 get them, extract again with only the disks of that writer's home",
+                format_utc(*time_ms)
             ),
             Self::EmptyHistorySkipped => f.write_str(
                 "the volume began anew without files after this state, probably by `qsfs recover --accept-loss`",

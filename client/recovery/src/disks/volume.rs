@@ -1,5 +1,7 @@
 //! Opens one state of a volume on its disks as a read-only filesystem.
 
+mod other_tails;
+
 use super::complete::EarlierStates;
 use super::contents::{CountedUses, DatafileSource, DiskContents, DiskStore, StripeSource};
 use super::gaps::{GapReplay, PassedGaps};
@@ -15,6 +17,7 @@ use super::{BackendFiles, DiskError};
 use crate::salvage::chain::MetaSpan;
 use crate::salvage::is_blank;
 use crate::salvage::meta_file::{UnusableMeta, time_ms};
+use other_tails::ComparedState;
 use qsfs_disk::media::{DiskMedia, Media};
 use qsfs_fs::filesystem::{Caller, FileSystem, FileSystemOptions};
 use qsfs_fs::namespace::{Namespace, NamespaceError, Operation, Owner};
@@ -146,6 +149,14 @@ impl VolumeDisks {
         };
         let mut state = self.replay(&search, &chain.spans, label, tail_until)?;
         let mut remarks = Vec::new();
+        let compared = self.compare(&state, &search, &chain.spans);
+        let (of_winner, of_loser) = compared.find_winner(wanted, label).unzip();
+        let (given_label, label) = (label, of_winner.as_ref().unwrap_or(label));
+        if of_winner.is_some() {
+            drop(state);
+            chain = search.choose(wanted, label).await?;
+            state = self.replay(&search, &chain.spans, label, tail_until)?;
+        }
         // A recovery that could not see the files has begun a new history, which must not hide the former one.
         while wanted == WantedState::Newest
             && let Some(root) = chain.spans.first().filter(|root| root.first == Some(1))
@@ -195,19 +206,15 @@ impl VolumeDisks {
             {
                 remarks.push(StateRemark::TailMayBeElsewhere);
             }
-            remarks.extend(search.other_history(&chain.spans, label).await?);
-            // Otherwise the tail may only continue what is lost.
-            if state.failure.is_none() && !remarks.iter().any(StateRemark::is_loss) {
-                remarks.extend(self.other_tail(&state, &search, &chain.spans, label));
+            remarks.extend(of_loser.or(search.other_history(&chain.spans, label).await?));
+            if !remarks.iter().any(StateRemark::is_loss) && tail_until == Some(Epoch(u64::MAX)) {
+                let compared = self.compare(&state, &search, &chain.spans);
+                remarks.extend(compared.remarks(given_label));
             }
         } else {
-            let is_behind = matches!(
-                wanted,
-                WantedState::SetAside(id, _) if id != head.0 && id != WantedState::ANY_JOURNAL
-            );
             state.tail.is_damaged |= self.lacks_left_tail(wanted, head.1, label);
-            let behind = is_behind.then_some(StateRemark::NewerChangesElsewhere);
-            remarks.extend(missing_changes(chain.newer, state.tail, false).or(behind));
+            let missing = missing_changes(chain.newer, state.tail, false);
+            remarks.extend(missing.or(missing_head(wanted, head.0)));
         }
         let volume = (self.volume, &self.key);
         let mut opened = state.finish(
@@ -232,37 +239,18 @@ impl VolumeDisks {
         Ok(opened)
     }
 
-    /// Looks for the newest tail of an earlier writer whose last operation is not in the state.
-    fn other_tail(
-        &self,
-        state: &ReplayedState,
-        search: &JournalSearch,
-        chain: &[MetaSpan],
-        label: &LabelFacts,
-    ) -> Option<StateRemark> {
-        let mut epochs: BTreeSet<_> = self.tail.iter().map(|file| file.segment.epoch).collect();
-        epochs.extend(chain.last().map(|head| head.epoch));
-        epochs.pop_last();
-        // The user knows of a rollback that the label lists.
-        let since = label.rollbacks.keys().last().copied().unwrap_or_default();
-        epochs.range(since..).rev().find_map(|&epoch| {
-            let files = self.tail.iter().filter(|file| file.segment.epoch == epoch);
-            let last = newest_operation(files, self.volume, &self.key)?;
-            let in_chain = || Some(checksum_of(&search.record_at(chain, last.sequence)?));
-            let in_tail = state.tail_checksums.get(&last.sequence).copied();
-            let is_in_state = match in_tail.or_else(in_chain) {
-                Some(checksum) => checksum == last.checksum,
-                // If a checkpoint has replaced the journal with that operation, only the time can be compared.
-                None => {
-                    last.sequence <= state.namespace.applied_sequence()
-                        && last.time <= state.namespace.clock()
-                }
-            };
-            (!is_in_state).then(|| StateRemark::OtherTail {
-                epoch,
-                time_ms: time_ms(last.time),
-            })
-        })
+    const fn compare<'a>(
+        &'a self,
+        state: &'a ReplayedState,
+        search: &'a JournalSearch,
+        chain: &'a [MetaSpan],
+    ) -> ComparedState<'a> {
+        ComparedState {
+            disks: self,
+            state,
+            search,
+            chain,
+        }
     }
 
     /// Whether the end of the tail that was left with a state is on a missing disk. `since` is the epoch of its head.
@@ -370,6 +358,12 @@ impl VolumeDisks {
         }
         Ok(state)
     }
+}
+
+/// Returns a remark if a state that was set aside has a later head than the disks give.
+fn missing_head(wanted: WantedState, head: DatafileId) -> Option<StateRemark> {
+    matches!(wanted, WantedState::SetAside(id, _) if id != head && id != WantedState::ANY_JOURNAL)
+        .then_some(StateRemark::NewerChangesElsewhere)
 }
 
 /// Replays a checkpoint or first journal and the journals after it. A journal that does not fit ends the replay.

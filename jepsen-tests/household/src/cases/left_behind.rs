@@ -228,8 +228,17 @@ pub(super) fn a_discard_refuses_what_was_found_after_the_export(owner: &mut Owne
     homes(owner, 2, "")?;
     owner.set_line(NAS, false);
     ensure(owner.take_over(MINI, ""), "the second home takes over")?;
-    owner.write(NAS, PHOTOS, 2, 64 * KIB);
+    let left = owner.write(NAS, PHOTOS, 2, 64 * KIB);
     ensure(owner.push(NAS, PHOTOS, true), "the losing home pushes")?;
+    // An extraction took the losing side, because only that had pushed.
+    let newest = owner.write(MINI, PHOTOS, 1, 64 * KIB);
+    owner.household.wait(10 * SECOND);
+    owner.demand(PHOTOS, Without::Nothing, newest)?;
+    let (_, output) = owner.extract("", PHOTOS, Without::Nothing, Vec::new())?;
+    let named = between(&output, "They are the state ", "\n").unwrap_or_default();
+    let option = format!("--state {named}");
+    let (lacking, _) = owner.extract(&option, PHOTOS, Without::Nothing, left)?;
+    ensure(lacking.is_empty(), "the note names the losing side")?;
     let (exported, _) = owner.export_with_kit(PHOTOS)?;
     ensure(exported.is_empty(), "the early export has nothing")?;
     owner.set_line(NAS, true);
