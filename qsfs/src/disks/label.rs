@@ -28,7 +28,7 @@ pub(super) fn newest(backends: &[FoundBackend], kit: &RecoveryKit) -> Option<Clu
         open_with_kits(&sealed, std::slice::from_ref(kit))
     };
     let labels = backends.iter().filter_map(open);
-    labels.max_by_key(|label| label.time_ms)
+    labels.max_by_key(ClusterLabel::recency)
 }
 
 fn history_in(label: &ClusterLabel, volume: VolumeId) -> anyhow::Result<Option<KnownHistory>> {

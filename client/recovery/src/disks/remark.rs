@@ -53,6 +53,11 @@ pub enum StateRemark {
         /// The time of its last operation, in ms since the Unix epoch.
         time_ms: u64,
     },
+    /// The volume has gone on without this state, but the disks have no changes from after that.
+    LeftBehind {
+        /// The journal from which the volume has gone on, or 0 if it had none.
+        continued: DatafileId,
+    },
 }
 
 impl StateRemark {
@@ -69,6 +74,7 @@ impl StateRemark {
             | Self::OtherHistory { .. }
             | Self::OtherTail { .. }
             | Self::LaterTail { .. }
+            | Self::LeftBehind { .. }
             | Self::EmptyHistorySkipped
             | Self::RestoreUnfinished => false,
         }
@@ -124,7 +130,7 @@ impl fmt::Display for StateRemark {
             Self::OtherTail { epoch, time_ms } => write!(
                 f,
                 "the disks also hold unpushed changes that this state does not continue, up to {}. A recovery or a \
-                 takeover has left them behind. `--state before-takeover-{}` gets them",
+                 takeover has left them behind. They are in the state before-takeover-{}",
                 format_utc(*time_ms),
                 epoch.next()
             ),
@@ -134,6 +140,14 @@ impl fmt::Display for StateRemark {
                  get them, extract again with only the disks of that writer's home",
                 format_utc(*time_ms)
             ),
+            Self::LeftBehind { continued } => {
+                f.write_str("a takeover or a recovery has left this state behind. The volume has gone on ")?;
+                match continued.0 {
+                    0 => f.write_str("without files")?,
+                    _ => write!(f, "from the state journal-{continued}")?,
+                }
+                f.write_str(". If it was changed after that, these changes are on other disks")
+            }
             Self::EmptyHistorySkipped => f.write_str(
                 "the volume began anew without files after this state, probably by `qsfs recover --accept-loss`",
             ),

@@ -230,7 +230,9 @@ pub(super) fn a_discard_refuses_what_was_found_after_the_export(owner: &mut Owne
     ensure(owner.take_over(MINI, ""), "the second home takes over")?;
     let left = owner.write(NAS, PHOTOS, 2, 64 * KIB);
     ensure(owner.push(NAS, PHOTOS, true), "the losing home pushes")?;
-    // An extraction took the losing side, because only that had pushed.
+    // An extraction took the losing side without a word, because only that had pushed.
+    let (_, output) = owner.extract("", PHOTOS, Without::Nothing, Vec::new())?;
+    ensure_has(&output, &["has left this state behind"])?;
     let newest = owner.write(MINI, PHOTOS, 1, 64 * KIB);
     owner.household.wait(10 * SECOND);
     owner.demand(PHOTOS, Without::Nothing, newest)?;
@@ -276,7 +278,7 @@ pub(super) fn a_tail_that_only_the_reinstalled_loser_has_is_reported_and_kept(
     // An extraction of the newest state did not mention them.
     let (_, output) = owner.extract("", PHOTOS, Without::Nothing, Vec::new())?;
     ensure_has(&output, &["unpushed changes that this state does not"])?;
-    let noted = between(&output, "`--state ", "`").unwrap_or_default();
+    let noted = between(&output, "They are in the state ", "\n").unwrap_or_default();
     for name in [named, noted, "before-takeover"] {
         let option = format!("--state {name}");
         let (lacking, _) = owner.extract(&option, PHOTOS, Without::Nothing, left.clone())?;

@@ -6,7 +6,7 @@ use crate::disks::state::{JournalSearch, LabelFacts, WantedState};
 use crate::disks::tail::{checksum_of, newest_operation};
 use crate::salvage::chain::MetaSpan;
 use crate::salvage::meta_file::time_ms;
-use qsfs_zstor::id::Epoch;
+use qsfs_zstor::id::{DatafileId, Epoch};
 use std::collections::BTreeSet;
 
 /// A state, and the journals from which it was replayed.
@@ -19,6 +19,15 @@ pub(super) struct ComparedState<'a> {
 }
 
 impl ComparedState<'_> {
+    /// Returns the epoch that the last break began and the head that it continued, if it has left this state behind.
+    fn passing_break(self, label: &LabelFacts) -> Option<(Epoch, DatafileId)> {
+        let (&epoch, &continued) = label.continued.last_key_value()?;
+        let head = self.chain.last()?;
+        // A writer commits what it has uploaded before a break with the former epoch.
+        let is_committed = label.head.is_some_and(|(id, _)| id == head.id);
+        (head.epoch < epoch && head.id > continued && !is_committed).then_some((epoch, continued))
+    }
+
     /// The losing side of the last break may have pushed, while the winner has only a tail so far. If this state is
     /// only the newest for that reason, returns the facts that lead to the winner, and a remark that names this state.
     pub(super) fn find_winner(
@@ -26,23 +35,22 @@ impl ComparedState<'_> {
         wanted: WantedState,
         label: &LabelFacts,
     ) -> Option<(LabelFacts, StateRemark)> {
-        let (&epoch, &continued) = label.continued.last_key_value()?;
-        let head = self.chain.last()?;
-        let is_left_behind = head.epoch < epoch && head.id > continued;
-        if wanted != WantedState::Newest || !is_left_behind || self.other_tails(epoch).is_empty() {
+        let (epoch, continued) = self.passing_break(label)?;
+        if wanted != WantedState::Newest || self.other_tails(epoch).is_empty() {
             return None;
         }
         // Such a break leaves the later journals behind, just as a rollback does.
         let mut facts = label.clone();
         facts.rollbacks.insert(epoch, continued);
         let remark = StateRemark::OtherHistory {
-            journal: head.id,
+            journal: self.chain.last()?.id,
             time_ms: time_ms(self.state.namespace.clock()),
         };
         Some((facts, remark))
     }
 
-    /// Names the other tails, except those from before a rollback that the label lists: the user knows of that.
+    /// Says if this state was left behind, and names the other tails. The user knows of those from before a rollback
+    /// that the label lists.
     pub(super) fn remarks(self, label: &LabelFacts) -> Vec<StateRemark> {
         let since = label.rollbacks.keys().last().copied().unwrap_or_default();
         let files = self.disks.tail.iter();
@@ -52,7 +60,11 @@ impl ComparedState<'_> {
             true => StateRemark::LaterTail { time_ms },
             false => StateRemark::OtherTail { epoch, time_ms },
         };
-        self.other_tails(since).into_iter().map(remark).collect()
+        let left_behind = self
+            .passing_break(label)
+            .map(|(_, continued)| StateRemark::LeftBehind { continued });
+        let tails = self.other_tails(since).into_iter().map(remark);
+        left_behind.into_iter().chain(tails).collect()
     }
 
     /// Returns the epoch and the time of each tail whose last operation is not in the state, the newest first.
@@ -74,9 +86,12 @@ impl ComparedState<'_> {
             let in_tail = state.tail_checksums.get(&last.sequence).copied();
             let is_in_state = match in_tail.or_else(in_chain) {
                 Some(checksum) => checksum == last.checksum,
-                // If a checkpoint has replaced the journal with that operation, only the time can be compared.
+                // If a checkpoint has replaced the journal with that operation, only the time can be compared. A
+                // later writer that has continued the checkpoint does not end before it.
                 None => {
-                    last.sequence <= state.namespace.applied_sequence()
+                    let end = state.namespace.applied_sequence();
+                    let is_earlier = self.chain.last().is_some_and(|head| epoch <= head.epoch);
+                    (last.sequence == end || (last.sequence < end && is_earlier))
                         && last.time <= state.namespace.clock()
                 }
             };
