@@ -54,11 +54,11 @@ class Case:
         return any(damage.hits(path, span) for damage in self.damages)
 
     def is_changed(self, path: Path, span: range) -> bool:
-        """Like `is_hit`, but a zeroed sector does no harm to the zeros in the header of an object."""
+        """Like `is_hit`, but zeros in a header or in padding survive a sector that is zeroed, or is read as zeros."""
         for damage in self.damages:
             hit = overlap(span, damage.span)
             was_zero = not any(self.survey.contents[path][hit.start : hit.stop])
-            if damage.hits(path, span) and not (damage.fault == Fault.SECTOR and was_zero):
+            if damage.hits(path, span) and not (damage.fault in (Fault.SECTOR, Fault.READ_ERROR) and was_zero):
                 return True
         return False
 
